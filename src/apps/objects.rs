@@ -227,19 +227,19 @@ impl Objects {
         trigger: Trigger,
     ) -> Result<String, NodeError> {
         // With another argument, any key but the job's own reaches the object, which refuses it.
-        let once = match &trigger {
+        let (once, argument) = match &trigger {
             Trigger::Call { method, once: Some(once), argument } => {
-                let argument = argument.as_ref().filter(|_| !once.contains(&run.job.id.to_string()));
-                Some([&class, &id, method, once].into_iter().chain(argument).cloned().collect())
+                let of_key = argument.as_ref().filter(|_| !once.contains(&run.job.id.to_string()));
+                (Some([&class, &id, method, once].into_iter().chain(of_key).cloned().collect()), argument.clone())
             }
-            Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => None,
+            Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => (None, None),
         };
         let call = async {
             let called = self.execute(caller, class, id, trigger, Some(run.job.clone())).await?;
             run.add_written_bytes(called.put_bytes);
             Ok(called.result)
         };
-        run.call(once, Box::pin(call)).await
+        run.call(once, argument.as_deref(), Box::pin(call)).await
     }
 
     async fn resolve_and_authorize(&self, caller: &Caller, class: &str, id: &str) -> Result<ResolvedObject, NodeError> {

@@ -59,7 +59,8 @@ impl<'p> Setup<'p> {
         setup.state.sections.format = Level::NEWEST.format();
 
         for (name, bucket) in &manifest.buckets {
-            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket, site.bucket(name, bucket)))?;
+            let ttl = bucket.ttl.as_deref().filter(|_| !site.keeps_ttl(name, bucket));
+            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket, site.bucket(name, bucket), ttl))?;
             if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
                 let by = wanted.name();
                 setup
@@ -90,8 +91,7 @@ impl<'p> Setup<'p> {
         }
 
         for (name, fleet) in &manifest.fleets {
-            let (rate, volume) = site.fleet(name, fleet);
-            setup.add_fleet(name, &manage::Document { rate, volume, ..fleet.clone() })?;
+            setup.add_fleet(name, &site.fleet(name, fleet))?;
         }
 
         for (name, source) in &manifest.sources {
@@ -162,12 +162,13 @@ impl<'p> Setup<'p> {
         name: &str,
         bucket: &manifest::Bucket,
         [n, r, w]: [Option<u8>; 3],
+        ttl: Option<&str>,
     ) -> Result<Command, String> {
         if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
             return Err("this bucket belongs to a restore; finish that first".to_owned());
         }
 
-        let ttl_ms = match bucket.ttl.as_deref() {
+        let ttl_ms = match ttl {
             None => None,
             Some("none") => Some(None),
             Some(ttl) => Some(Some(units::parse_duration_ms(ttl).map_err(|why| format!("ttl: {why}"))?)),
@@ -186,7 +187,7 @@ impl<'p> Setup<'p> {
         let definition = with_options(known.cloned().unwrap_or_default(), &options);
 
         if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
-            let ttl = bucket.ttl.as_deref().unwrap_or_default();
+            let ttl = ttl.unwrap_or_default();
             return Err(format!(
                 "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with \
                  `ringfort bucket set {name} --ttl {ttl}`"

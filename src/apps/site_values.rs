@@ -3,6 +3,9 @@
 //! A value is the site's own if it differs from the manifest that was applied last. It stays, unless the new manifest
 //! changes it too. An address stays even then, because a vendor cannot know it.
 
+use std::collections::BTreeSet;
+
+use ringfort_base::units;
 use ringfort_proto::app::export_of;
 use ringfort_proto::control::State;
 use ringfort_proto::log::sink;
@@ -47,6 +50,32 @@ impl<'s> SiteValues<'s> {
         [site, old, new].iter().all(|address| export_of(address).is_none()) && self.keeps(owner, ADDRESS, addresses)
     }
 
+    /// Sets a field of the merged definition to the site's value, if that stays.
+    fn merge<D, T: PartialEq + Clone>(
+        &mut self,
+        (owner, field): (&str, &str),
+        [site, old, new]: [&D; 3],
+        merged: &mut T,
+        value: impl Fn(&D) -> &T,
+    ) {
+        if self.keeps(owner, field, Three { site: value(site), old: value(old), new: value(new) }) {
+            merged.clone_from(value(site));
+        }
+    }
+
+    /// Whether the site's own TTL stays.
+    pub(crate) fn keeps_ttl(&mut self, name: &str, declared: &Bucket) -> bool {
+        // `None` if a manifest leaves the TTL alone, or has an invalid one.
+        let ttl_of = |bucket: &Bucket| match bucket.ttl.as_deref()? {
+            "none" => Some(None),
+            ttl => units::parse_duration_ms(ttl).ok().map(Some),
+        };
+        let old = self.previous.and_then(|it| it.buckets.get(name)).and_then(ttl_of);
+        let site = self.state.buckets.get(name).map(|known| known.definition.ttl_ms);
+        let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else { return false };
+        self.keeps(&format!("bucket `{name}`"), "TTL", Three { site, old, new })
+    }
+
     pub(crate) fn bucket(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
         let new = [declared.n, declared.r, declared.w];
         let old = self.previous.and_then(|it| it.buckets.get(name)).map(|it| [it.n, it.r, it.w]);
@@ -59,18 +88,26 @@ impl<'s> SiteValues<'s> {
         if self.keeps(&format!("bucket `{name}`"), "quorums", Three { site, old, new }) { site } else { new }
     }
 
-    /// The rate and the volume to set.
-    pub(crate) fn fleet(&mut self, name: &str, declared: &manage::Document) -> (Option<u32>, Option<u64>) {
-        let (mut rate, mut volume) = (declared.rate, declared.volume);
+    pub(crate) fn fleet(&mut self, name: &str, declared: &manage::Document) -> manage::Document {
+        let mut merged = declared.clone();
         let old = self.previous.and_then(|it| it.fleets.get(name));
-        let (Some(old), Ok(known)) = (old, self.state.fleet(name)) else { return (rate, volume) };
+        let (Some(old), Ok(known)) = (old, self.state.fleet(name)) else { return merged };
 
         let owner = format!("fleet `{name}`");
         let site = old.rate.and(Some(known.definition.rate));
-        rate.take_if(|new| self.keeps(&owner, "rate", Three { site, old: old.rate, new: Some(*new) }));
+        merged.rate.take_if(|new| self.keeps(&owner, "rate", Three { site, old: old.rate, new: Some(*new) }));
         let site = old.volume.and(Some(self.state.fleet_volume(name)));
-        volume.take_if(|new| self.keeps(&owner, "volume", Three { site, old: old.volume, new: Some(*new) }));
-        (rate, volume)
+        merged.volume.take_if(|new| self.keeps(&owner, "volume", Three { site, old: old.volume, new: Some(*new) }));
+
+        let declared_patterns =
+            |it: &manage::Document| [&it.read, &it.write].map(|all| BTreeSet::from_iter(all.clone()));
+        let site = [&known.definition.read, &known.definition.write]
+            .map(|all| all.iter().map(ToString::to_string).collect::<BTreeSet<_>>());
+        let patterns = Three { site: &site, old: &declared_patterns(old), new: &declared_patterns(declared) };
+        if self.keeps(&owner, "patterns", patterns) {
+            [merged.read, merged.write] = site.map(Vec::from_iter);
+        }
+        merged
     }
 
     pub(crate) fn source(
@@ -86,21 +123,31 @@ impl<'s> SiteValues<'s> {
 
         let owner = format!("source `{name}`");
         let mut merged = declared.clone();
-        if self.keeps_address(&owner, Three { site: &site.from, old: &old.from, new: &new.from }) {
+        let keeps_address = self.keeps_address(&owner, Three { site: &site.from, old: &old.from, new: &new.from });
+        if keeps_address {
             merged.from.clone_from(&site.from);
         }
+
+        // These describe the file, so they stay with its address.
+        let [at_site, old_options, new_options] = [&site, &old, &new].map(|it| {
+            let it = it.clone();
+            (it.key, it.format, it.encoding, it.separator, it.sheet, it.skip_lines, it.no_header, it.skip_footer)
+        });
+        let options = Three { site: &at_site, old: &old_options, new: &new_options };
+        if (keeps_address && at_site != old_options) || self.keeps(&owner, "options for its file", options) {
+            let it = &mut merged;
+            (it.key, it.format, it.encoding, it.separator, it.sheet, it.skip_lines, it.no_header, it.skip_footer) =
+                at_site;
+        }
+
         let [at_site, old_schedule, new_schedule] =
             [&site, &old, &new].map(|it| (it.every.clone(), it.cron.clone(), it.zone.clone()));
         if self.keeps(&owner, "schedule", Three { site: &at_site, old: &old_schedule, new: &new_schedule }) {
             (merged.every, merged.cron, merged.zone) = at_site;
         }
-        if self.keeps(
-            &owner,
-            "`max_removed`",
-            Three { site: site.max_removed, old: old.max_removed, new: new.max_removed },
-        ) {
-            merged.max_removed = site.max_removed;
-        }
+        let all = [&site, &old, &new];
+        self.merge((&owner, "`mode`"), all, &mut merged.mode, |it| &it.mode);
+        self.merge((&owner, "`max_removed`"), all, &mut merged.max_removed, |it| &it.max_removed);
         merged
     }
 
@@ -117,6 +164,13 @@ impl<'s> SiteValues<'s> {
         {
             merged.call = Some(site.clone());
         }
+
+        let all = [&site, &old, &new];
+        self.merge((&owner, "`late`"), all, &mut merged.late, |it| &it.late);
+        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |it| &it.overlap);
+        self.merge((&owner, "`tries`"), all, &mut merged.tries, |it| &it.tries);
+        self.merge((&owner, "`limit`"), all, &mut merged.limit, |it| &it.limit);
+
         let [at_site, old, new] = [site, old, new].map(|it| (it.every, it.cron, it.zone, it.always));
         if self.keeps(&owner, "schedule", Three { site: &at_site, old: &old, new: &new }) {
             (merged.every, merged.cron, merged.zone, merged.always) = at_site;

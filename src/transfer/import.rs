@@ -181,7 +181,12 @@ impl SurveyedFile {
         let Survey { sample, columns, .. } = &self.survey;
         let drift = match sample.compare(&imports.keys, name, &bucket.columns).await? {
             Some(drift) if drift.loses_column => Some(drift),
-            Some(_) | None => drift::find_lost_column(&imports.keys, bucket, columns, |key| keys.contains(key)).await?,
+            Some(_) | None => {
+                drift::find_lost_column(&imports.keys, bucket, columns, self.options.shape.key.is_none(), |key| {
+                    keys.contains(key)
+                })
+                .await?
+            }
         };
         Ok(drift.map(|drift| drift.text))
     }

@@ -1,7 +1,7 @@
 //! Handles the requests that a running job makes. A put into a full group needs care: the group must not deadlock on
 //! its own running job, and the job must not be retried for ever, repeating its earlier puts each time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use tokio::sync::Semaphore;
 use super::orders::decode_stored_row;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::{checksum, time};
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::UNGROUPED_PREFIX;
@@ -36,6 +38,8 @@ pub struct JobRun {
     /// The results that earlier runs of the job have saved.
     saved: Progress,
     progress: Mutex<Progress>,
+    /// A hash of the argument of each `once` key that this run has used.
+    arguments: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled: AtomicBool,
     written_bytes: AtomicU64,
 }
@@ -49,6 +53,7 @@ impl JobRun {
             target_groups: Mutex::default(),
             progress: Mutex::new(saved.clone()),
             saved,
+            arguments: Mutex::default(),
             has_cancelled: false.into(),
             written_bytes: 0.into(),
         }
@@ -74,13 +79,18 @@ impl JobRun {
     }
 
     /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies the call by class,
-    /// object id, method, idempotency key and perhaps argument.
+    /// object id, method, idempotency key and perhaps argument. Only another run may repeat it with another `argument`.
     pub async fn call(
         &self,
         once: Option<Vec<String>>,
+        argument: Option<&str>,
         call: impl Future<Output = Result<String, NodeError>>,
     ) -> Result<String, NodeError> {
         let request = once.map(|once| hash_of(&once));
+        let argument = hash_of(&argument);
+        if request.is_some_and(|request| *self.arguments.lock().entry(request).or_insert(argument) != argument) {
+            return Err(ObjectError::Refused(Refusal::OnceReused).into());
+        }
         if let Some(result) = request.and_then(|request| self.saved.result_of(request)) {
             return Ok(result.to_owned());
         }

@@ -45,7 +45,9 @@ impl Trouble {
             Self::Empty => "the file has no rows, so nothing was stored or removed",
             Self::LastLineCut => "the file no longer ends in a newline and may be cut off, so nothing was stored",
             Self::MostRowsGone => "the file lacks most rows of the bucket, so nothing was stored or removed",
-            Self::ColumnGone => "the file lacks a column of the stored rows, so nothing was stored",
+            Self::ColumnGone => {
+                "the file lacks a column of the stored rows, or has another as its key, so nothing was stored"
+            }
             Self::RejectedRows => "the file has rejected rows; the others were stored, and nothing was removed",
             Self::TooManyGone => "more rows vanished than `max_removed` allows, so nothing was removed",
         }

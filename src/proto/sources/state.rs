@@ -6,6 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::control::difference::private;
 use crate::control::secret::Secret;
 use ringfort_base::id::BucketId;
 
@@ -268,7 +269,7 @@ impl SourceCommand {
                     Some("") => ", without a secret",
                     Some(_) => ", with a new secret",
                 };
-                let from = definition.public_from();
+                let from = private(definition.public_from());
                 let mode = definition.mode.name();
                 let bucket = &definition.bucket;
                 format!("sets source `{name}`: {mode} {from} to bucket `{bucket}`, {}{secret}", task.schedule)

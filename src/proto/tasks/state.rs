@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lives::Lives;
 use crate::control::Applied;
+use crate::control::difference::private;
 use crate::kv::key;
 use crate::mutant::Mutant;
 use crate::tasks::TaskError;
@@ -182,7 +183,7 @@ impl TaskCommand {
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, definition, .. } => {
-                let call = definition.public_call().map(|url| format!(", calls {url}")).unwrap_or_default();
+                let call = definition.public_call().map(|url| format!(", calls {}", private(url))).unwrap_or_default();
                 format!("sets task `{name}`: {}{call}", definition.schedule)
             }
             Self::Remove { name } => format!("removes task `{name}`"),

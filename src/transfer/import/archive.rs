@@ -100,6 +100,29 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     archive.check_parts(Role::Sheet, &sheets).map(drop)
 }
 
+/// Whether a workbook that has passed [`check`] asks to be calculated when it is opened. Programs that cannot calculate
+/// write that.
+pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
+    let Archive { mut zip, parts, .. } = Archive::open(file)?;
+    let Some(index) = parts.iter().position(|part| file_name(&part.name) == "workbook.xml") else { return Ok(false) };
+    let mut xml = quick_xml::Reader::from_reader(BufReader::new(zip.by_index(index).map_err(invalid_archive)?));
+
+    let mut buffer = Vec::new();
+    loop {
+        buffer.clear();
+        let event = xml.read_event_into(&mut buffer).map_err(damaged_workbook_error)?;
+        if let Event::Start(tag) | Event::Empty(tag) = &event
+            && tag.local_name().as_ref() == "calcPr"
+        {
+            let flag = tag.try_get_attribute("fullCalcOnLoad").map_err(damaged_workbook_error)?;
+            return Ok(flag.is_some_and(|flag| matches!(flag.value.as_ref(), "1" | "true")));
+        }
+        if matches!(event, Event::Eof) {
+            return Ok(false);
+        }
+    }
+}
+
 fn file_name(path: &str) -> &str {
     path.rsplit(['/', '\\']).next().unwrap_or(path)
 }

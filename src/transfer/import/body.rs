@@ -31,6 +31,8 @@ const TOTAL_LABELS: [&str; 20] = [
     "总计",
 ];
 const LABEL_BYTES_MAX: usize = 24;
+/// Fewer rows do not show what a table's first fields look like.
+const PATTERN_ROWS_MIN: u64 = 3;
 
 /// What a row may be instead of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,7 @@ pub enum Doubt {
     Comment,
     Footer,
     Heading,
+    Label,
 }
 
 impl Doubt {
@@ -48,6 +51,7 @@ impl Doubt {
             Self::Comment => "a comment",
             Self::Footer => "a footer",
             Self::Heading => "a part of the header",
+            Self::Label => "a total, a heading or a footer",
         };
         format!("this row may be {what}; say how many rows at the end are no data, even if none (`--skip-footer`)")
     }
@@ -64,6 +68,8 @@ pub struct Body<R> {
     headings: Vec<u64>,
     /// The fewest values that a row of data has had.
     fewest_values: usize,
+    /// What the first fields of the rows of data have in common.
+    first_fields: FirstFields,
     is_in_footer: bool,
     /// The line of the first repeated header, as in two files that were joined.
     repeated_header: Option<u64>,
@@ -82,6 +88,35 @@ fn may_be_total(fields: &Fields) -> bool {
         && values.all(|value| !value.chars().all(char::is_alphabetic))
 }
 
+/// Whether a row is a ruled line, such as `-----`.
+fn is_rule(fields: &Fields) -> bool {
+    let is_line = |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
+    values(fields).next().is_some() && values(fields).all(is_line)
+}
+
+#[derive(Default)]
+struct FirstFields {
+    rows: u64,
+    some_lack_digits: bool,
+    some_have_spaces: bool,
+}
+
+impl FirstFields {
+    fn add(&mut self, field: &str) {
+        self.rows += 1;
+        self.some_lack_digits |= !field.bytes().any(|byte| byte.is_ascii_digit());
+        self.some_have_spaces |= field.contains(' ');
+    }
+
+    /// Whether a field is words below ids, or has a word such as "Total".
+    fn is_label(&self, field: &str) -> bool {
+        let lacks_digits = !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
+        let is_unusual = lacks_digits || (!self.some_have_spaces && field.contains(' '));
+        let names_total = || field.split_whitespace().any(|word| TOTAL_LABELS.contains(&word.to_lowercase().as_str()));
+        !field.is_empty() && ((is_unusual && self.rows >= PATTERN_ROWS_MIN) || names_total())
+    }
+}
+
 impl<R: BufRead> Body<R> {
     pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, headings: Vec<u64>) -> Self {
         Self {
@@ -91,6 +126,7 @@ impl<R: BufRead> Body<R> {
             skip_footer: skip_footer.map(|rows| rows as usize),
             headings,
             fewest_values: usize::MAX,
+            first_fields: FirstFields::default(),
             is_in_footer: false,
             repeated_header: None,
         }
@@ -105,8 +141,11 @@ impl<R: BufRead> Body<R> {
         &self.current
     }
 
-    pub fn notes(&self) -> Option<String> {
-        self.repeated_header.map(|line| format!("line {line} repeats the header, so it was left out"))
+    /// Call this after the last row.
+    pub fn notes(&self) -> impl Iterator<Item = String> + use<R> {
+        let repeated = self.repeated_header.map(|line| format!("line {line} repeats the header, so it was left out"));
+        let footer = self.ahead.front().filter(|_| self.skip_footer.is_some());
+        repeated.into_iter().chain(footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)))
     }
 
     pub fn next_row(&mut self, columns: &[String]) -> io::Result<Option<(RowInfo, Option<Doubt>)>> {
@@ -151,16 +190,27 @@ impl<R: BufRead> Body<R> {
     fn doubt(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
         Ok(if self.skip_footer.is_some() || row.is_too_long {
             None
-        } else if self.current.get(0).is_some_and(|first| first.starts_with("# ")) {
+        } else if self.current.get(0).is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
+            || is_rule(&self.current)
+        {
             Some(Doubt::Comment)
         } else if may_be_total(&self.current) {
             Some(Doubt::Total)
         } else if self.headings.contains(&row.line) {
             Some(Doubt::Heading)
+        } else if !self.is_in_footer && self.is_labelled(columns) {
+            Some(Doubt::Label)
         } else {
+            self.first_fields.add(self.current.get(0).unwrap_or_default().trim());
             self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
             self.is_in_footer.then_some(Doubt::Footer)
         })
+    }
+
+    /// Whether the row begins with a label, and is emptier than all above, as a subtotal or a section's heading is.
+    fn is_labelled(&self, columns: usize) -> bool {
+        values(&self.current).count() < self.fewest_values.min(columns)
+            && self.first_fields.is_label(self.current.get(0).unwrap_or_default().trim())
     }
 
     /// Whether the file ends with rows that are emptier than all above, and begin with a sentence or below an empty line.

@@ -81,30 +81,40 @@ impl Sample {
 }
 
 /// Looks for a stored row with a column that the table `columns` lacks, if `is_replaced` accepts its key. Unlike a
-/// sample, this also works for a file with few rows, or with mostly new ones.
+/// sample, this also works for a file with few rows, or with mostly new ones. If the first column is the key, also
+/// checks that no other has taken its place.
 pub(super) async fn find_lost_column(
     keys: &Keys,
     bucket: &Bucket,
     columns: &[String],
+    is_keyed_by_position: bool,
     is_replaced: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Drift>, NodeError> {
     let missing: Vec<&String> = bucket.columns.iter().filter(|known| !columns.contains(known)).collect();
-    if columns.is_empty() || missing.is_empty() {
+    let moved_key = bucket.columns.first().filter(|key| is_keyed_by_position && columns.first() != Some(key));
+    if columns.is_empty() || (missing.is_empty() && moved_key.is_none()) {
         return Ok(None);
     }
 
     let mut lost = None;
     let mut visited = 0;
+    let mut replaces_any = false;
     let visit = |key: &[u8], object: &Object| {
         let row = object.live(0).next().filter(|_| is_replaced(key)).and_then(|value| parse(&value.live(0)?.1.0));
         lost = row.and_then(|row| missing.iter().find(|name| row.contains_key(name.as_str())));
+        replaces_any |= is_replaced(key);
         visited += 1;
         lost.is_none() && visited < SEARCHED_ROWS_MAX
     };
     let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
     keys.visit_objects(bucket.id, all, SEARCHED_ROWS_MAX, visit).await?;
 
-    Ok(lost.map(|name| Drift { text: format!("{} is gone", display_name(name)), loses_column: true }))
+    let text = match (lost, moved_key) {
+        (Some(name), _) => format!("{} is gone", display_name(name)),
+        (None, Some(key)) if visited > 0 && !replaces_any => format!("the key is no longer {}", display_name(key)),
+        (None, _) => return Ok(None),
+    };
+    Ok(Some(Drift { text, loses_column: true }))
 }
 
 fn display_name(name: &str) -> String {

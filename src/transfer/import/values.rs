@@ -26,6 +26,8 @@ pub struct JsonSplitter<R> {
     layout: Layout,
     /// The opening bracket of the enclosing array is still to be skipped.
     in_array: bool,
+    /// Its closing bracket is still to come.
+    is_array_open: bool,
     /// The line of the next byte, from 1.
     line: u64,
     text: Vec<u8>,
@@ -47,7 +49,7 @@ impl<R: BufRead> JsonSplitter<R> {
         let sample = from.fill_buf()?;
         let in_array = sample.trim_ascii_start().starts_with(b"[");
         let layout = if in_array || spans_lines(sample) { Layout::Brackets } else { Layout::Lines };
-        Ok(Self { from, bytes_max, layout, in_array, line: 1, text: Vec::new(), inside: None })
+        Ok(Self { from, bytes_max, layout, in_array, is_array_open: in_array, line: 1, text: Vec::new(), inside: None })
     }
 
     /// Reads the elements of the array at `path`. If the file has several objects, such as the pages of an API
@@ -60,6 +62,7 @@ impl<R: BufRead> JsonSplitter<R> {
             bytes_max,
             layout: Layout::Brackets,
             in_array: false,
+            is_array_open: false,
             line: 1,
             text: Vec::new(),
             inside: Some(inside),
@@ -150,6 +153,9 @@ impl<R: BufRead> JsonSplitter<R> {
 
         loop {
             let chunk = self.from.fill_buf()?;
+            if chunk.is_empty() && self.is_array_open {
+                return Err(content_error("the file ends inside its array, so it may be cut off".to_owned()));
+            }
             if chunk.is_empty() {
                 return Ok(row);
             }
@@ -164,6 +170,7 @@ impl<R: BufRead> JsonSplitter<R> {
                     break;
                 }
                 used += 1;
+                self.is_array_open &= !(is_separator && *byte == b']');
                 self.line += u64::from(*byte == b'\n');
                 if row.is_none() && (is_separator || *byte == b'[' && std::mem::take(&mut self.in_array)) {
                     continue;

@@ -8,9 +8,9 @@ use std::io::{BufReader, Write};
 
 use calamine::{DataRef, ExcelDateTime, ExcelDateTimeType, Reader, SheetType, SheetVisible, Xlsx};
 
-use crate::import::digits;
 use crate::import::rows::ParseOptions;
 use crate::import::text::content_error;
+use crate::import::{archive, digits};
 
 /// The advice for a workbook beyond a limit.
 pub const SAVE_AS_CSV_ADVICE: &str = "save the sheet as \"CSV UTF-8\"";
@@ -42,6 +42,7 @@ pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
 /// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report. Fails
 /// if the sheet is missing or empty.
 pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
+    let is_uncalculated = archive::asks_for_calculation(file)?;
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged_workbook_error)?;
     let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
     let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
@@ -54,7 +55,7 @@ pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::
         let missing =
             || content_error(format!("there is no sheet `{wanted}`; the workbook has: {}", list_names(names())));
         let name = name.ok_or_else(missing)?;
-        if !write_sheet(&mut workbook, name, to)? {
+        if !write_sheet(&mut workbook, name, is_uncalculated, to)? {
             return Err(content_error(format!("sheet `{name}` is empty; the workbook has: {}", list_names(names()))));
         }
         return Ok((name.clone(), None));
@@ -68,7 +69,7 @@ pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::
         if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
             check_choice(&mut workbook, name, later, shape.key.as_deref())?;
         }
-        if write_sheet(&mut workbook, name, to)? {
+        if write_sheet(&mut workbook, name, is_uncalculated, to)? {
             let others = list_names(names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {others}");
             return Ok((name.clone(), (!others.is_empty()).then_some(note)));
@@ -114,9 +115,9 @@ impl Preview {
         self.0.iter().filter(|row| row.len() >= 2).count() >= 2
     }
 
-    /// The first of the widest rows.
-    fn header(&self) -> Option<&Vec<String>> {
-        self.0.iter().rev().max_by_key(|row| row.len())
+    /// The first of the widest rows, in lower case.
+    fn header(&self) -> Option<Vec<String>> {
+        Some(self.0.iter().rev().max_by_key(|row| row.len())?.iter().map(|name| name.to_lowercase()).collect())
     }
 }
 
@@ -140,20 +141,38 @@ fn check_choice(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key:
     Ok(())
 }
 
-/// Refuses a sheet with a formula whose result was not saved, as programs write them that cannot calculate.
-fn check_formulas(workbook: &mut Workbook<'_>, name: &str) -> io::Result<()> {
+/// Refuses a sheet with a formula whose result was not saved. A program that cannot calculate writes none, or 0 for all.
+fn check_formulas(workbook: &mut Workbook<'_>, name: &str, is_uncalculated: bool) -> io::Result<()> {
+    let refusal = |(row, column): (u32, u32)| {
+        content_error(format!(
+            "the formula in row {}, column {} has no saved result; open the workbook in a spreadsheet and save it",
+            u64::from(row) + 1,
+            u64::from(column) + 1
+        ))
+    };
+
     let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
+    let mut first = None;
+    let mut are_placeholders = is_uncalculated;
     while let Some(cell) = cells.next_cell_with_formula_metadata().map_err(damaged_workbook_error)? {
-        if cell.formula.is_some() && cell.value == DataRef::Empty {
-            let (row, column) = cell.pos;
-            return Err(content_error(format!(
-                "the formula in row {}, column {} has no saved result; open the workbook in a spreadsheet and save it",
-                u64::from(row) + 1,
-                u64::from(column) + 1
-            )));
+        if cell.formula.is_none() {
+            continue;
         }
+        if cell.value == DataRef::Empty {
+            return Err(refusal(cell.pos));
+        }
+        first.get_or_insert(cell.pos);
+        are_placeholders &= is_zero(&cell.value);
     }
-    Ok(())
+
+    match first {
+        Some(position) if are_placeholders => Err(refusal(position)),
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn is_zero(value: &DataRef<'_>) -> bool {
+    *value == DataRef::Float(0.0) || matches!(value, DataRef::DateTime(time) if time.as_f64() == 0.0)
 }
 
 fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
@@ -165,7 +184,12 @@ fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
 }
 
 /// Writes a sheet as CSV. Returns false, and writes nothing, if the sheet is empty.
-fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> io::Result<bool> {
+fn write_sheet(
+    workbook: &mut Workbook<'_>,
+    name: &str,
+    is_uncalculated: bool,
+    to: &mut impl Write,
+) -> io::Result<bool> {
     let is_1904 = workbook.has_1904_epoch();
     let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
     let mut row = 0;
@@ -173,6 +197,7 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
     let mut fields = Vec::new();
     let mut widest = 0;
     let mut has_empty_cells = false;
+    let mut has_zeros = false;
 
     while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged_workbook_error)? {
         let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
@@ -181,6 +206,8 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
             has_empty_cells = true;
             continue;
         }
+
+        has_zeros |= is_zero(cell.get_value());
 
         let (cell_row, column) = cell.get_position();
         let column = column as usize;
@@ -212,8 +239,8 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
 
     // This reader does not show formulas, so they need a second pass.
     drop((cells, fields));
-    if has_empty_cells {
-        check_formulas(workbook, name)?;
+    if has_empty_cells || (is_uncalculated && has_zeros) {
+        check_formulas(workbook, name, is_uncalculated)?;
     }
     Ok(widest > 0)
 }

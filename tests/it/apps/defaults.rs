@@ -16,7 +16,7 @@ use crate::support::queues::{put, until_drained};
 use crate::support::receiver::Receiver;
 use crate::support::sources::server_that_says;
 use crate::support::tasks::RARELY;
-use crate::support::{call, client, eventually};
+use crate::support::{call, cli, client, eventually};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut packed = Vec::new();
@@ -191,6 +191,46 @@ async fn an_update_keeps_the_address_and_the_schedule_that_the_site_has_changed(
         let source = get(&owner, "sources/s").await.to_string();
         assert!(source.contains("/own.csv") && source.contains(&format!(r#""every":"{in_force}""#)), "{source}");
     }
+}
+
+#[tokio::test]
+async fn an_update_keeps_the_options_the_ttl_and_the_patterns_that_the_site_has_changed() {
+    let setup = "buckets.rows.ttl = '90d'\nfleets.meters.keys = ['factory.pem']\ntasks.t = { every = '400d', tries = 3 }\n\
+                 sources.s = { from = 'http://127.0.0.1:1/a.csv', bucket = 'rows', every = '1h' }";
+    let (vendor, node, owner) = start_app(setup, "export default { fetch() {} };").await;
+    for change in [
+        "bucket set rows --ttl 30d",
+        "fleet set meters --read rows/{id}",
+        "task set t --tries 9",
+        "source set s --from http://127.0.0.1:2/own.csv --key name --skip-footer 1",
+    ] {
+        assert_eq!(cli::run(&node, &Vec::from_iter(change.split(' '))).code, 0, "{change}");
+    }
+
+    apply(&owner, vendor.pack_setup("2", setup)).await;
+    for (path, kept) in [
+        ("buckets/rows", r#""ttl":"30d""#),
+        ("fleets/meters", "rows/{id}"),
+        ("tasks/t", r#""tries":9"#),
+        ("sources/s", r#""key":"name""#),
+        ("sources/s", r#""skip_footer":1"#),
+    ] {
+        let found = get(&owner, path).await.to_string();
+        assert!(found.contains(kept), "{found}");
+    }
+}
+
+#[tokio::test]
+async fn one_run_of_a_job_cannot_use_its_id_for_two_arguments() {
+    let code = "export const Stock = { initial: { n: 0 }, add: (me, n) => me.state.n += n };
+        export async function work(job, ctx) {
+          for (const n of [1, 1, 5]) await ctx.call('Stock', 'a', 'add', n, { once: job.id });
+        }";
+    let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'\nobjects.Stock.bucket = 'stock'", code).await;
+
+    put(&owner, "tries=1", "order").await;
+    until(&owner, "/v1/queue/q/dead", "another argument", true).await;
+    assert_eq!(get(&owner, "kv/stock/a").await["state"]["n"], 1);
 }
 
 #[tokio::test]

@@ -305,6 +305,7 @@ async fn a_source_that_is_no_mirror_reports_rejected_rows_and_holds_a_file_that_
     assert!(site.alarm().await.is_some());
 
     assert_fails(&site.offer("id,title\nk7,one row\n").await, "lacks a column");
+    assert_fails(&site.offer("name,id\nrow 7,k7\n").await, "another as its key");
     let renamed = rows(0..101).replacen("name", "title", 1);
     let held = site.offer(&renamed).await;
     assert_fails(&held, "lacks a column");

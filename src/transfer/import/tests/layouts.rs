@@ -214,3 +214,24 @@ fn a_header_of_hours_is_found_below_a_title() {
 fn a_key_finds_its_column_despite_a_space() {
     assert!(Rows::open(&b"id ,town \nm1,Linz\n"[..], &shape(Format::Csv, Some("id")), 0).is_ok());
 }
+
+#[test]
+fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
+    let with = |row: &str| csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap();
+
+    for row in ["A Total,,6", "Total (3 items),,6", "Average,,2", "Spare parts,,", "---,---,---", "// later,,"] {
+        let rows = with(row);
+        assert!(rows[3].contains("this row may be") && rows[4].starts_with("6 A4="), "{rows:?}");
+    }
+    for row in ["B7,,6", "Total 7,Total Energies,6"] {
+        assert!(!with(row)[3].contains("this row may be"), "{row}");
+    }
+}
+
+#[test]
+fn a_json_array_that_is_cut_between_its_rows_is_refused() {
+    let json = |text: &str| read(text.as_bytes(), &shape(Format::Ndjson, Some("id")));
+
+    assert_eq!(json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);
+    assert!(json(r#"[{"id":1},{"id":2}"#).unwrap_err().contains("cut off"));
+}

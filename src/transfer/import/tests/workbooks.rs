@@ -221,3 +221,16 @@ fn a_formula_without_a_saved_result_is_refused() {
     assert!(with("<c><f>2*3</f><v></v></c>").unwrap_err().contains("row 2, column 2 has no saved result"));
     assert_eq!(with(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(), [r#"2 a={"id":"a","price":""}"#]);
 }
+
+#[test]
+fn formulas_with_placeholders_are_refused_and_calculated_zeros_are_not() {
+    let with = |calculation: &str| {
+        let rows = format!("<row>{}{}</row><row>{}<c><f>2*3</f><v>0</v></c></row>", text("id"), text("n"), text("a"));
+        let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
+        let sheets = format!(r#"<sheet name="One" r:id="a"/></sheets>{calculation}<sheets>"#);
+        rows_of(&linked("workbook.xml", &sheets, &link("a", "worksheet", "a.xml"), &[("xl/a.xml", &sheet)]))
+    };
+
+    assert!(with(r#"<calcPr fullCalcOnLoad="1"/>"#).unwrap_err().contains("has no saved result"));
+    assert_eq!(with(r#"<calcPr calcId="1"/>"#).unwrap(), [r#"2 a={"id":"a","n":"0"}"#]);
+}
