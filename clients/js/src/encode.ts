@@ -17,7 +17,7 @@ export function unboxed(value: unknown): unknown {
 
 /** `fetch` would replace half of a surrogate pair in silence. */
 export function wellFormed(text: string, name: string): string {
-  if (/\p{Surrogate}/u.test(text)) throw new TypeError(`${name} has half of a surrogate pair, which UTF-8 cannot hold`);
+  if (!text.isWellFormed()) throw new TypeError(`${name} has half of a surrogate pair, which UTF-8 cannot hold`);
   return text;
 }
 

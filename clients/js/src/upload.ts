@@ -9,7 +9,7 @@ export type FetchOptions = Omit<RequestInit, "headers"> & { headers?: Record<str
 type Fetch = (url: string, options: FetchOptions) => Promise<Response>;
 
 // Only Node has these.
-declare const process: { versions?: { node?: string; undici?: string } } | undefined;
+declare const process: { versions?: { undici?: string } } | undefined;
 declare function setImmediate(callback: () => void): unknown;
 
 /** The most that is written between two turns of the event loop. */
@@ -27,7 +27,7 @@ export function uploadBody(source: Uint8Array | Blob): Blob | StreamedBody {
   if (isNodeFetch()) return new StreamedBody(bytes.slice());
 
   // A `Blob` makes its own copy, but accepts neither shared nor resizable memory.
-  const isAccepted = kindOf(bytes.buffer) === "ArrayBuffer" && !(bytes.buffer as { resizable?: boolean }).resizable;
+  const isAccepted = kindOf(bytes.buffer) === "ArrayBuffer" && !(bytes.buffer as ArrayBuffer).resizable;
   return new Blob([isAccepted ? (bytes as BlobPart) : bytes.slice()]);
 }
 
@@ -89,7 +89,7 @@ export class StreamedBody {
       const { value: chunk } = await chunks.next();
       left -= chunk?.length ?? 0;
 
-      // `openAsBlob` gives a file's size modulo 4 GiB, so the last chunk waits until the source has really ended.
+      // In some releases `openAsBlob` gives a file's size modulo 4 GiB, so the last chunk waits until the source has really ended.
       const hasEnded = !chunk || (left === 0 && (await chunks.next()).done);
       if (hasEnded ? left !== 0 : left <= 0) {
         throw new RangeError(
@@ -146,20 +146,11 @@ function isNodeFetch(): boolean {
   return headers.has("Content-Length") && !headers.has("Content-Type");
 }
 
-async function* partsOf(source: Uint8Array | Blob): AsyncGenerator<Uint8Array, void> {
-  if (ArrayBuffer.isView(source)) {
-    yield source;
-  } else if (/^20\.[0-6]\./.test(process?.versions?.node ?? "")) {
-    // In early releases of Node 20, the stream of a `Blob` with several parts never ends.
-    yield new Uint8Array(await source.arrayBuffer());
-  } else {
-    // Not `Blob.slice`, which would hide that a file is longer than its `Blob` claims.
-    yield* source.stream();
-  }
-}
-
 async function* chunksOf(source: Uint8Array | Blob): AsyncGenerator<Uint8Array, void> {
-  for await (const part of partsOf(source)) {
+  // Not `Blob.slice`, which would hide that a file is longer than its `Blob` claims.
+  const parts = ArrayBuffer.isView(source) ? [source] : source.stream();
+
+  for await (const part of parts) {
     for (let start = 0; start < part.length; start += CHUNK_BYTES) yield part.subarray(start, start + CHUNK_BYTES);
   }
 }

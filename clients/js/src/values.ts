@@ -75,9 +75,7 @@ async function unpack(bytes: Uint8Array<ArrayBuffer>, coding: string): Promise<U
 export async function valueIn(row: Row): Promise<unknown> {
   if ("value" in row) return row.value;
   const stored =
-    row.text === undefined
-      ? Uint8Array.from(atob(row.value_b64 ?? ""), (char) => char.charCodeAt(0))
-      : new TextEncoder().encode(row.text);
+    row.text === undefined ? Uint8Array.fromBase64(row.value_b64 ?? "") : new TextEncoder().encode(row.text);
   const plain = row.content_encoding ? await unpack(stored, row.content_encoding.toLowerCase()) : stored;
   return plain ? decode(plain, row.content_type ?? "") : stored;
 }
