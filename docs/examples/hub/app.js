@@ -563,7 +563,10 @@ function readReport(json) {
   };
 }
 
-/** @type {(value: unknown) => value is Record<string, any>} */
+/**
+ * @param {unknown} value
+ * @returns {value is Record<string, any>}
+ */
 const isRecord = (value) =>
   typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype;
 /** @type {(value: unknown, lengthMax?: number) => string} */

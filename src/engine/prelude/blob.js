@@ -9,7 +9,11 @@ import { bytesOf, isObject, wellFormed, withoutBom } from "./text.js";
 /** @type {(blob: Blob) => Uint8Array} Not a copy. */
 export let bytesOfBlob;
 
-/** @type {(value: unknown) => value is Blob} Also one of a bundled library, whose bytes cannot be read at once. */
+/**
+ * Also one of a bundled library, whose bytes cannot be read at once.
+ * @param {unknown} value
+ * @returns {value is Blob}
+ */
 export const isAnyBlob = (value) =>
   isObject(value) && ["Blob", "File"].includes(Reflect.get(value, Symbol.toStringTag));
 

@@ -34,7 +34,11 @@ const asJson = (bytes, message) => {
   }
 };
 
-/** @type {(body: object) => body is import("./form.js").FormData} Also one of a bundled library. */
+/**
+ * Also one of a bundled library.
+ * @param {object} body
+ * @returns {body is import("./form.js").FormData}
+ */
 const isForm = (body) => Reflect.get(body, Symbol.toStringTag) === "FormData";
 
 /** @type {(body: object) => boolean} Whether a body takes more than its text. */

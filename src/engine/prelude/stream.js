@@ -55,7 +55,10 @@ export function copy(content) {
   return { bytes: typeof source === "function" ? source : source.slice() };
 }
 
-/** @type {(value: object) => value is Stream} */
+/**
+ * @param {object} value
+ * @returns {value is Stream}
+ */
 export const isStream = (value) =>
   Symbol.asyncIterator in value || typeof Reflect.get(value, "getReader") === "function";
 
