@@ -198,13 +198,24 @@ impl<R: BufRead> Body<R> {
             Some(Doubt::Total)
         } else if self.headings.contains(&row.line) {
             Some(Doubt::Heading)
-        } else if !self.is_in_footer && self.is_labelled(columns) {
-            Some(Doubt::Label)
         } else {
-            self.first_fields.add(self.current.get(0).unwrap_or_default().trim());
-            self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
-            self.is_in_footer.then_some(Doubt::Footer)
+            self.doubt_of_shape(row, columns)?
         })
+    }
+
+    /// Compares the row with those above it. Only a row of data becomes part of that comparison.
+    fn doubt_of_shape(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
+        self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
+        if self.is_in_footer {
+            return Ok(Some(Doubt::Footer));
+        }
+        if self.is_labelled(columns) {
+            return Ok(Some(Doubt::Label));
+        }
+
+        self.first_fields.add(self.current.get(0).unwrap_or_default().trim());
+        self.fewest_values = self.fewest_values.min(values(&self.current).count());
+        Ok(None)
     }
 
     /// Whether the row begins with a label, and is emptier than all above, as a subtotal or a section's heading is.
@@ -217,7 +228,6 @@ impl<R: BufRead> Body<R> {
     fn begins_footer(&mut self, row: RowInfo, columns: usize) -> io::Result<bool> {
         let count = values(&self.current).count();
         let fewest = self.fewest_values;
-        self.fewest_values = fewest.min(count);
         if count >= fewest || fewest == usize::MAX {
             return Ok(false);
         }
