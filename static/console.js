@@ -237,7 +237,7 @@
   addEventListener("pageshow", () => { signsOut = false; });
   const reloadSignedOut = () => { if (!signsOut) location.reload(); };
 
-  // Live figures. htmx asks for a source; ours sleeps while nobody looks or while it is paused, and comes back by itself.
+  // Live figures. A stream disconnects while the page is hidden or paused, and reconnects by itself.
   const SILENCE_MS = 11000; // two heartbeats and a little
   const RETRY_MS = 2000;
   const state = { last: 0, since: 0, paused: false };
@@ -246,7 +246,6 @@
     constructor(url) {
       super();
       this.url = url;
-      this.readyState = EventSource.OPEN;
       this.names = new Set();
       streams.add(this);
       this.addEventListener("beat", () => { state.since = state.last = Date.now(); });
@@ -278,7 +277,6 @@
     }
     close() { this.closed = true; this.wake(); streams.delete(this); }
   }
-  if (window.htmx) htmx.createEventSource = (url) => new Stream(url);
   const tell = () => {
     if (!streams.size || !$("live")) return;
     const fresh = Date.now() - state.last < SILENCE_MS;
@@ -328,9 +326,8 @@
     $("follow").setAttribute("aria-pressed", String(wanted));
   };
   document.addEventListener("click", (event) => { if (event.target.closest("#follow")) followKeys(!follow.stream); });
-  document.addEventListener("htmx:pushedIntoHistory", () => { if (follow.stream) followKeys(true); });
+  document.addEventListener("htmx:after:history:push", () => { if (follow.stream) followKeys(true); });
   // When a piece of the page is replaced, what is open stays open, and fields keep their input and the focus.
-  const kept = new Map();
   const edited = new WeakSet();
   document.addEventListener("input", (event) => edited.add(event.target));
   const fieldsOf = (root) => [...root.querySelectorAll("form :is(input, select, textarea)")];
@@ -340,28 +337,27 @@
     [...field.form.querySelectorAll("[type=hidden]")].map((hidden) => hidden.value),
   ]);
   const postponed = new Map();
-  document.addEventListener("htmx:sseBeforeMessage", (event) => {
-    clearTimeout(postponed.get(event.target));
+  const update = (fragment, html) => {
+    clearTimeout(postponed.get(fragment));
     // A click is lost if its button is replaced between press and release.
-    if (event.target.matches(":active")) {
-      const { target: stream, type, data } = event.detail;
-      postponed.set(event.target, setTimeout(() => stream.dispatchEvent(new MessageEvent(type, { data })), 100));
-      event.preventDefault();
+    if (fragment.matches(":active")) {
+      postponed.set(fragment, setTimeout(() => update(fragment, html), 100));
       return;
     }
+
     const active = document.activeElement;
-    const inUse = fieldsOf(event.target).filter((field) => edited.has(field) || field === active);
+    const inUse = fieldsOf(fragment).filter((field) => edited.has(field) || field === active);
     const fields = new Map(inUse.map((field) => [identity(field), field]));
-    const focus = event.target.contains(document.activeElement) ? document.activeElement.closest("[id]") : null;
-    const open = [...event.target.querySelectorAll("details[open][id]")].map((details) => details.id);
-    kept.set(event.target, { open, fields, active, focus: focus && focus.id, verdict: $("verdict") && $("verdict").textContent });
-  });
-  document.addEventListener("htmx:sseMessage", (event) => {
-    const { open, fields, active, focus, verdict } = kept.get(event.target) || { open: [] };
+    const focus = fragment.contains(active) && active.closest("[id]")?.id;
+    const open = [...fragment.querySelectorAll("details[open][id]")].map((details) => details.id);
+    const verdict = $("verdict")?.textContent;
+
+    fragment.innerHTML = html;
+
     open.forEach((id) => { if ($(id)) $(id).open = true; });
     if (focus && $(focus)) ($(focus).matches("details") ? $(focus).firstElementChild : $(focus)).focus({ preventScroll: true });
-    for (const fresh of fieldsOf(event.target)) {
-      const old = fields?.get(identity(fresh));
+    for (const fresh of fieldsOf(fragment)) {
+      const old = fields.get(identity(fresh));
       if (!old) continue;
       // The old element has the caret too. A list gets the new choices.
       if (old.options) {
@@ -373,17 +369,24 @@
       if (old === active) old.focus({ preventScroll: true });
     }
     if (verdict && $("verdict") && $("verdict").textContent !== verdict) $("announce").textContent = $("verdict").textContent;
-    wake(event.target);
+    wake(fragment);
     tell();
-  });
+  };
+  if (document.body.dataset.stream) {
+    const stream = new Stream(document.body.dataset.stream);
+    each(document, "[data-fragment]", (fragment) => {
+      stream.addEventListener(fragment.dataset.fragment, (event) => update(fragment, event.data));
+    });
+  }
 
-  // htmx shows a refusal where it belongs: in the place that the page names, else as a page of its own.
-  document.addEventListener("htmx:beforeSwap", (event) => {
-    const status = event.detail.xhr.status;
-    if (status === 401) { event.detail.shouldSwap = false; reloadSignedOut(); }
-    else if (status === 422 || status === 409 || status === 412) { event.detail.shouldSwap = true; event.detail.isError = false; }
+  // These refusals come as the page with the error in place. Any other error page lacks the part that was requested.
+  const SHOWN_REFUSALS = [409, 412, 422];
+  document.addEventListener("htmx:before:swap", (event) => {
+    const { status } = event.detail.ctx.response;
+    if (status >= 400 && !SHOWN_REFUSALS.includes(status)) event.preventDefault();
+    if (status === 401) reloadSignedOut();
   });
-  document.addEventListener("htmx:load", (event) => wake(event.detail.elt));
+  document.addEventListener("htmx:after:process", (event) => wake(event.target));
 
   wake(document);
   setInterval(() => times(document), 10000);

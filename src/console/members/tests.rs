@@ -22,8 +22,7 @@ use ringfort_runtime::caller::Caller;
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 /// What every page loads. A browser gets all of them packed.
-const LOADED: [&str; 7] =
-    ["console.css", "console.js", "forms.css", "icon.svg", "icons.svg", "vendor/htmx-sse.min.js", "vendor/htmx.min.js"];
+const LOADED: [&str; 6] = ["console.css", "console.js", "forms.css", "icon.svg", "icons.svg", "vendor/htmx.min.js"];
 
 /// A machine of which everything is said at its longest; every hundredth drains.
 fn member(id: u64) -> MemberView {

@@ -210,7 +210,9 @@ async fn a_live_update_loses_neither_input_nor_a_click() {
     browser.keys("2").await;
     assert_eq!(browser.run("return document.getElementById('p').value", &[]).await, "127");
 
-    let script = "addEventListener('htmx:sseBeforeMessage', (event) => { window.came ||= event.detail.data.includes('the second update') });\
+    let script = "MessageEvent = class extends MessageEvent {\
+            constructor(name, event) { super(name, event); window.came ||= event.data.includes('the second update') }\
+        };\
         const button = document.getElementById('p').form.querySelector('button');\
         button.scrollIntoView({ block: 'center', behavior: 'instant' });\
         const box = button.getBoundingClientRect();\

@@ -223,7 +223,11 @@ async fn a_sign_out_goes_on_when_the_live_stream_ends_before_its_answer() {
     let house = House::empty().await;
     house.sign_in().await;
     house.go("/settings/users").await;
-    let race = "const stream = htmx.createEventSource('data:text/event-stream,'); stream.close();
+    let race = "let stream;
+        EventSource = class extends EventTarget { constructor() { super(); stream = this } close() {} };
+        // The page reconnects after a pause.
+        document.getElementById('pause').click();
+        document.getElementById('pause').click();
         const form = document.querySelector('form[action=\"/sign-out\"]');
         form.addEventListener('submit', (event) => event.preventDefault());
         form.requestSubmit();

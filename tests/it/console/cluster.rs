@@ -372,7 +372,7 @@ async fn whether_all_machines_hold_the_same_is_seen_from_any_of_them() {
     })
     .await;
     assert_eq!(page.matches("</svg>equal</span>").count(), 3, "{page}");
-    assert!(page.contains("sse-connect=\"/live?view=convergence\"") && page.contains("of 256 on <bdi>"), "{page}");
+    assert!(page.contains("data-stream=\"/live?view=convergence\"") && page.contains("of 256 on <bdi>"), "{page}");
     for node in &nodes {
         let said = eventually("all have digested the same", async || {
             let said = get(node, "/v1/convergence").await;

@@ -273,7 +273,7 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
         assert!(page.contains("Current password") && page.contains("Sign out"), "{page}");
         // Who may not see how the node runs does not learn it here either.
         assert_eq!(page.contains("Cannot lose a machine now"), scope != "device:read", "{page}");
-        assert_eq!(page.contains("sse-connect"), scope != "device:read", "{page}");
+        assert_eq!(page.contains("data-stream"), scope != "device:read", "{page}");
         let fields = |current, new, again| [("current", current), ("password", new), ("again", again)];
         for (fields, status, says) in [
             (fields("not it at all", fresh, fresh), 403, "The current password is not right; nothing was changed"),

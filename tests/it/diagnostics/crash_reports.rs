@@ -356,10 +356,10 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     let page = sam.page("/crashes?regex=(journal%7Crepair)%20took&kind=panic").await;
     assert!(page.contains(&journal) && page.contains(&repair) && !page.contains(&peer), "{page}");
     assert!(page.contains("value=\"(journal|repair) took\"") && !page.contains("<b>bold"), "{page}");
-    assert!(page.contains("sse-connect=\"/live?view=crashes&"), "{page}");
+    assert!(page.contains("data-stream=\"/live?view=crashes&"), "{page}");
     let page = sam.page("/crashes?regex=(").await;
     assert!(
-        page.contains("<code>regex</code> is not an expression") && !page.contains("sse-connect=\"/live?view=crashes"),
+        page.contains("<code>regex</code> is not an expression") && !page.contains("data-stream=\"/live?view=crashes"),
         "{page}"
     );
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);

@@ -136,7 +136,7 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
     let page = sam.page("/runtime?node=3").await;
     assert!(page.contains("No routine has failed since n3 started."), "{page}");
     assert!(
-        page.contains("sse-connect=\"/live?view=runtime&#38;node=3\"") || page.contains("view=runtime&amp;node=3"),
+        page.contains("data-stream=\"/live?view=runtime&#38;node=3\"") || page.contains("view=runtime&amp;node=3"),
         "{page}"
     );
     assert!(page.contains(">accept<") && page.contains(">journal<") && page.contains("it is started again"), "{page}");
