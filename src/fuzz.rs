@@ -358,10 +358,8 @@ pub fn journal(bytes: &[u8]) {
         at = behind;
     }
     let mut damaged = written.clone();
-    for change in changes.get(1..).unwrap_or_default().chunks_exact(3) {
-        if let [high, low, flip] = *change
-            && let Some(byte) = damaged.get_mut(usize::from(high) << 8 | usize::from(low))
-        {
+    for &[high, low, flip] in changes.get(1..).unwrap_or_default().as_chunks().0 {
+        if let Some(byte) = damaged.get_mut(usize::from(high) << 8 | usize::from(low)) {
             *byte ^= flip;
         }
     }

@@ -360,7 +360,7 @@ impl Subsystem for Updates {
 
 fn about(path: &Path) -> io::Result<ReleaseFile> {
     let mut file = File::open(path)?;
-    let mut hash = Sha256::new();
+    let mut hash = digest_io::IoWrapper(Sha256::new());
     let bytes = io::copy(&mut file, &mut hash)?;
-    Ok(ReleaseFile { bytes, sha256: hash.finalize().into() })
+    Ok(ReleaseFile { bytes, sha256: hash.0.finalize().into() })
 }

@@ -72,8 +72,8 @@ mod tests {
         assert_eq!(decoded("gzip, deflate", twice).unwrap(), (b"1;2".to_vec(), false));
         assert_eq!(decoded("utf-8", &b"1;2"[..]).unwrap(), (b"1;2".to_vec(), true));
 
-        assert!(matches!(decoded("gzip", gzip(&[0; 101])), Err(CodingError::TooLarge)));
-        assert!(matches!(decoded("gzip", gzip(b"1;2").take(15)), Err(CodingError::Damaged(_))));
-        assert!(matches!(decoded("br", &b"1;2"[..]), Err(CodingError::Unsupported(_))));
+        std::assert_matches!(decoded("gzip", gzip(&[0; 101])), Err(CodingError::TooLarge));
+        std::assert_matches!(decoded("gzip", gzip(b"1;2").take(15)), Err(CodingError::Damaged(_)));
+        std::assert_matches!(decoded("br", &b"1;2"[..]), Err(CodingError::Unsupported(_)));
     }
 }

@@ -264,10 +264,8 @@ impl Backups {
         let view = snapshot.as_ref().map_or_else(|| self.control.view(), |snapshot| Arc::clone(&snapshot.view));
         let state = Arc::clone(&view.state);
         if state.is_being_restored() {
-            state
-                .unfinished_restores()
-                .flat_map(|restore| restore.closed)
-                .try_for_each(|name| view.check_open(&name))?;
+            let mut closed = state.unfinished_restores().flat_map(|restore| restore.closed);
+            closed.try_for_each(|name| view.check_open(&name))?;
         }
         let writer = self.begin_file(&state, at_ms).await?;
 

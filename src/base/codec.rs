@@ -1,6 +1,7 @@
 //! Encodes values for the disk and for tokens: a version byte, postcard and a checksum. Also provides byte strings that
 //! postcard copies in one piece, base64 and hex.
 
+use std::convert::Infallible;
 use std::fmt;
 
 use base64::Engine;
@@ -38,27 +39,34 @@ pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, approx_s
 pub fn seal_onto<T: Serialize>(mut bytes: Vec<u8>, version: u8, context: &[u8], value: &T) -> Vec<u8> {
     let start = bytes.len();
     bytes.push(version);
-    let mut bytes = postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here. That is a bug, and the type's first test finds it.
-        unreachable!("a stored type must be representable: {error}")
-    });
+    append(&mut bytes, value);
     let crc = checksum::crc32c(&[context, bytes.get(start..).unwrap_or_default()]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-/// Appends to a buffer. postcard's `to_extend` copies a value byte by byte, and its `to_io` calls `memcpy` for each small number.
-struct Append(Vec<u8>);
+/// Appends `value` as postcard, without a version or checksum.
+pub fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
+    postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
+        // Only a type that postcard cannot represent fails here. That is a bug, and the type's first test finds it.
+        unreachable!("an encoded type must be representable: {error}")
+    });
+}
 
-impl postcard::ser_flavors::Flavor for Append {
-    type Output = Vec<u8>;
+/// postcard's `to_extend` copies a value byte by byte, and its flavor for `Vec` calls `memcpy` for each small number.
+struct Append<'b>(&'b mut Vec<u8>);
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+impl postcard::ser_flavors::Flavor for Append<'_> {
+    type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
+
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         match bytes {
             [byte] => self.0.push(*byte),
             _ => self.0.extend_from_slice(bytes),
@@ -66,8 +74,8 @@ impl postcard::ser_flavors::Flavor for Append {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<Vec<u8>> {
-        Ok(self.0)
+    fn finalize(self) -> Result<(), Infallible> {
+        Ok(())
     }
 }
 

@@ -125,7 +125,7 @@ async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
 
 fn describe_offer(offer: &OfferView) -> Vec<String> {
     let running = offer.running.as_ref().map(|it| format!("; this site runs {it}")).unwrap_or_default();
-    let notes = Some(format!("  Notes: {}", offer.notes)).filter(|_| !offer.notes.is_empty());
+    let notes = (!offer.notes.is_empty()).then(|| format!("  Notes: {}", offer.notes));
     let problem = offer.problem.as_ref().map(|problem| format!("  But {problem}"));
     [Some(format!("The vendor offers {}{running}", offer.id)), notes, problem].into_iter().flatten().collect()
 }

@@ -296,7 +296,7 @@ async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infalli
     let _cleared = Cleared(bar.clone());
     let plain = !output::is_terminal();
     let mut every = tokio::time::interval(BAR_EVERY);
-    for look in 0_u64.. {
+    for look in 0..=u64::MAX {
         every.tick().await;
         if look == 0 {
             continue;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
@@ -58,8 +57,7 @@ impl Trust {
         })?;
         let pinned = verify::servers_by(move |shown| {
             let roots = Arc::new(shown.authority(fingerprint)?);
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::new(ring::default_provider())).build();
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots, ringfort_net::tls::provider()).build();
             let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
             verifier.verify_server_cert(shown.certificate, shown.intermediates, shown.name, &[], shown.now)
         });
@@ -69,7 +67,7 @@ impl Trust {
 }
 
 fn builder() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, Failure> {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ClientConfig::builder_with_provider(ringfort_net::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(|error| Failure::new(Exit::Internal, error.to_string()))
 }

@@ -192,6 +192,7 @@ impl Log {
     }
 
     /// Writes records in order and waits until they are durable.
+    #[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
         self.writing_since.store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
         lock(&self.kept).logged += records.iter().map(|record| record.len() as u64).sum::<u64>();
@@ -200,6 +201,7 @@ impl Log {
         written
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
     async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
         let mut sequences = Vec::with_capacity(records.len());
         // Resume at the first refused record, because all later ones are refused with it.

@@ -293,14 +293,14 @@ impl Logs {
     pub fn stamp(&self) -> Stamp {
         let wall_ms = WallTime::now().as_millis();
         let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
-        let before = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last).0));
+        let before = self.0.last.try_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last).0));
         next(before.unwrap_or_else(|last| last))
     }
 
     /// Takes in a stamp from another node, so that later local stamps are higher.
     pub fn hear(&self, stamp: Stamp) {
         let wall_ms = WallTime::now().as_millis();
-        let _same = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| {
+        let _same = self.0.last.try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
             let heard = Stamp(last).hear(stamp, wall_ms);
             (heard.0 != last).then_some(heard.0)
         });

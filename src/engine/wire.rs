@@ -198,7 +198,8 @@ pub struct ThrownError {
 pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
     let start = to.len();
     to.extend_from_slice(&[0; 4]);
-    assert!(postcard::to_io(message, &mut *to).is_ok(), "every message can be written to memory");
+    *to = postcard::serialize_with_flavor(message, std::mem::take(to))
+        .unwrap_or_else(|error| unreachable!("every message can be written to memory: {error}"));
     let length = u32::try_from(to.len() - start - 4).unwrap_or(u32::MAX);
     to.iter_mut().skip(start).zip(length.to_le_bytes()).for_each(|(byte, value)| *byte = value);
 }
@@ -253,7 +254,7 @@ mod tests {
         for end in 0..frame.len() {
             assert!(read::<ToNode>(&mut &frame[..end], 100).unwrap().is_none());
         }
-        assert!(matches!(read(&mut &frame[..], 100), Ok(Some(ToNode::Alarm { name: "leak", is_on: true }))));
+        std::assert_matches!(read(&mut &frame[..], 100), Ok(Some(ToNode::Alarm { name: "leak", is_on: true })));
         assert!(read::<ToNode>(&mut &frame[..4], 3).is_err());
         assert!(read::<ToNode>(&mut &[1, 0, 0, 0, 99][..], 100).is_err());
     }

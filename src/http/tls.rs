@@ -122,6 +122,10 @@ impl Tls {
 /// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by ticket, so that
 /// millions of returning devices cost no memory here.
 fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> Result<Configs, rustls::Error> {
+    #[expect(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)"
+    )]
     let mut provider = ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let builder = ServerConfig::builder_with_provider(Arc::new(provider));

@@ -122,7 +122,7 @@ fn a_path_gives_a_page_an_example_or_nothing() {
         Content::Example(files::example("examples/gateway.py").unwrap())
     );
     for path in ["/manual/guides", "/manual/guides/start.md", "/manual/../Cargo.toml", "/manual//", "/other"] {
-        assert!(matches!(ask(path, ""), Content::NotFound(_)), "{path}");
+        std::assert_matches!(ask(path, ""), Content::NotFound(_), "{path}");
     }
 }
 

@@ -218,10 +218,10 @@ impl Endpoint {
             return Ok(Box::new(stream));
         }
 
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = crate::tls::provider();
         let verifier =
             Arc::new(pinned::Verifier { authorities, algorithms: provider.signature_verification_algorithms });
-        let config = ClientConfig::builder_with_provider(Arc::new(provider));
+        let config = ClientConfig::builder_with_provider(provider);
         let config =
             config.with_safe_default_protocol_versions().map_err(|error| self.io_error(io::Error::other(error)))?;
         let config = Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());

@@ -67,7 +67,7 @@ pub struct Judged {
 /// `value` must serialize to the same bytes on every node.
 #[must_use]
 pub fn digest(value: &impl Serialize) -> u64 {
-    let bytes = postcard::to_stdvec(value).unwrap_or_else(|error| {
+    let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here, and any test would find that bug.
         unreachable!("what is digested must be representable: {error}")
     });

@@ -265,5 +265,5 @@ fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
 
 /// The serialized size, computed without serializing.
 fn bytes(value: &impl Serialize) -> u64 {
-    postcard::experimental::serialized_size(value).unwrap_or_default() as u64
+    postcard::serialized_size(value).unwrap_or_default() as u64
 }

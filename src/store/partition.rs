@@ -195,7 +195,7 @@ struct Entry {
 
 #[derive(Default)]
 struct Partition {
-    overlay: HashMap<IndexKey, SmallVec<[Entry; 1]>, ahash::RandomState>,
+    overlay: HashMap<IndexKey, SmallVec<Entry, 1>, ahash::RandomState>,
     recent: Recent,
     /// Counts changes to the index, so that a reader does not cache a stale value.
     applied: u64,

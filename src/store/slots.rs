@@ -170,7 +170,7 @@ mod tests {
     fn a_release_that_never_proves_itself_is_started_twice_and_then_the_one_before() {
         let mut slots = on_trial("0.7.0");
         for starts in [1, 2] {
-            assert!(matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts));
+            std::assert_matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts);
         }
         assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.6.0".to_owned()));
         assert!(slots.trial.is_none() && slots.refused.is_some_and(|refused| refused.release == "0.7.0"));

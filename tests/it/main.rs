@@ -4,14 +4,9 @@
 //! Two module names select tests: those in a module `root` need root, and those in a module `long` are left out of the
 //! check and run through a profile of `.config/nextest.toml`.
 #![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    clippy::print_stderr,
     clippy::cast_possible_truncation,
     clippy::disallowed_methods,
-    reason = "tests fail by panicking"
+    reason = "tests use the real clock, and small numbers"
 )]
 
 mod support;

@@ -318,7 +318,7 @@ impl Duel {
         if std::mem::replace(has_ended, true) {
             return;
         }
-        step.ended = Some(self.queue.now()).filter(|_| end != End::Unknown);
+        step.ended = (end != End::Unknown).then(|| self.queue.now());
         match end {
             End::Done(Outcome::Found(found)) => {
                 self.last_seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));

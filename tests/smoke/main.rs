@@ -3,14 +3,9 @@
 //! They need neither root nor another program, and must pass with an unoptimised binary on a busy machine. Tests that
 //! need more belong in `tests/it`.
 #![expect(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    clippy::print_stderr,
     clippy::cast_possible_truncation,
     clippy::disallowed_methods,
-    reason = "tests fail by panicking"
+    reason = "tests use the real clock, and small numbers"
 )]
 
 mod cluster;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::RootCertStore;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -150,7 +149,7 @@ impl Certificates {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?).ok()?;
         let parsed = ParsedCertificate::try_from(shown.certified.end_entity_cert().ok()?).ok()?;
-        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = ringfort_net::tls::provider().signature_verification_algorithms.all;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
         let good = rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms);
         good.is_ok().then_some(shown)
@@ -233,7 +232,7 @@ fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerC
             "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"
         ))
     })?;
-    let certified = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| {
+    let certified = CertifiedKey::from_der(chain, key, &ringfort_net::tls::provider()).map_err(|error| {
         if let rustls::Error::InvalidCertificate(reason) = error {
             return InvalidFile::Certificate(format!("cannot be used: {reason}"));
         }

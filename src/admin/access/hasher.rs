@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use argon2::password_hash::SaltString;
 use argon2::{Argon2, PasswordHash, PasswordHasher, PasswordVerifier};
 use tokio::sync::Semaphore;
 
@@ -66,8 +65,7 @@ impl Hasher {
 fn hash(password: &str) -> Result<String, NodeError> {
     let failed = |source| NodeError::Io { doing: "hashing a password", source };
     let salt: [u8; 16] = rng::array().map_err(failed)?;
-    let salt = SaltString::encode_b64(&salt).map_err(|error| failed(std::io::Error::other(error.to_string())))?;
-    let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
     hash.map(|hash| hash.to_string()).map_err(|error| failed(std::io::Error::other(error.to_string())))
 }
 
@@ -75,7 +73,7 @@ fn verify(password: &str, known: Option<&str>) -> bool {
     let parsed = known.and_then(|hash| PasswordHash::new(hash).ok());
     let is_known = parsed.is_some();
     let against = parsed.or_else(|| PasswordHash::new(NOBODYS).ok());
-    let fits = |hash: PasswordHash<'_>| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
+    let fits = |hash: PasswordHash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
     against.is_some_and(fits) && is_known
 }
 
@@ -103,6 +101,6 @@ mod tests {
         let nobodys = PasswordHash::new(NOBODYS).unwrap();
         assert_eq!((real.algorithm, real.version, &real.params), (nobodys.algorithm, nobodys.version, &nobodys.params));
         assert_eq!(real.hash.unwrap().len(), nobodys.hash.unwrap().len());
-        assert_eq!(real.salt.unwrap().as_str().len(), nobodys.salt.unwrap().as_str().len());
+        assert_eq!(real.salt.unwrap().len(), nobodys.salt.unwrap().len());
     }
 }

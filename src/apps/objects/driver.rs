@@ -179,12 +179,9 @@ impl Objects {
                         return Err(unavailable("its machine was frozen"));
                     }
 
-                    put_bytes = match (&outcome, &call.trigger, call.sender) {
-                        (Ok(change), Trigger::Call { .. } | Trigger::Wake, Some(_)) => {
-                            self.total_put_quota_bytes(&change.out).await
-                        }
-                        (Ok(change), ..) => change.out.iter().map(put_quota_bytes).sum::<usize>() as u64,
-                        (Err(_), ..) => 0,
+                    put_bytes = match &outcome {
+                        Ok(change) => self.call_quota_bytes(call, &change.out).await,
+                        Err(_) => 0,
                     };
                     turn.on_method_result(outcome, now_ms())
                 }
@@ -262,11 +259,12 @@ impl Objects {
 
     /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also rewrites the row of its
     /// group.
-    async fn total_put_quota_bytes(&self, puts: &[Put]) -> u64 {
+    async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
+        let counts_groups = call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
         let mut bytes = 0;
         for put in puts {
             bytes += put_quota_bytes(put);
-            if let Some(group) = put.group() {
+            if counts_groups && let Some(group) = put.group() {
                 // An unavailable queue must not fail the call, because the job can wait in the object's row.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group)).await.unwrap_or(0);
             }

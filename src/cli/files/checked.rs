@@ -32,10 +32,10 @@ impl CheckedReader {
             return Ok(false);
         }
 
-        let mut current = Sha256::new();
+        let mut current = digest_io::IoWrapper(Sha256::new());
         file.rewind()?;
         io::copy(&mut file.take(self.len), &mut current)?;
-        Ok(current.finalize() != self.digest.clone().finalize())
+        Ok(current.0.finalize() != self.digest.clone().finalize())
     }
 }
 

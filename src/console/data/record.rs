@@ -210,7 +210,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
 
     let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
     let options =
-        WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };
+        WriteOptions { idempotency: (!form.text("visit").is_empty()).then_some(once), ..WriteOptions::default() };
     let written = async {
         let patch = patch(&form).map_err(NodeError::BadPatch)?;
         node.keys.put(&bucket, key.clone(), Action::Patch(patch), options).await

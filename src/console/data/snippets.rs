@@ -107,7 +107,7 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
         snippet(
             "javascript",
             "JavaScript",
-            "Node 20 or newer, as a module (such as read.mjs)",
+            "Node 26 or newer, as a module (such as read.mjs)",
             script(include_str!("../../../templates/snippets/read.mjs")),
             script(include_str!("../../../templates/snippets/write.mjs")),
         ),

@@ -98,7 +98,7 @@ impl Secrets {
         let mut forms = Vec::new();
         let mut of = Vec::new();
         for (name, secret) in secrets {
-            for piece in secret.chunks_exact(PIECE_BYTES) {
+            for piece in secret.as_chunks::<PIECE_BYTES>().0 {
                 for form in forms_of(piece) {
                     forms.push(form);
                     of.push(name.clone());

@@ -187,7 +187,7 @@ pub fn brief(mut report: Report) -> Report {
     for rows in
         [&mut report.events, &mut report.members, &mut report.threads, &mut report.kernel, &mut report.backtrace]
     {
-        rows.truncate(0);
+        rows.clear();
     }
     report.cut.push("all that takes much room: it could be sent by a narrow way only".to_owned());
     report

@@ -176,7 +176,7 @@ mod tests {
         let sign_in =
             async |name: &str, password: &str| rescue.sign_in(name, Redacted::new(password.to_owned()), None).await;
         for (name, password) in [("ann", "tall ship"), ("bob", "tall ships"), ("", "")] {
-            assert!(matches!(sign_in(name, password).await, Err(SignInError::Wrong)), "{name}");
+            std::assert_matches!(sign_in(name, password).await, Err(SignInError::Wrong), "{name}");
         }
         let session = sign_in("ann", "tall ships").await.unwrap();
         let caller = rescue.caller_of_session(session.secret.reveal(), None).unwrap();
@@ -194,7 +194,7 @@ mod tests {
         for _ in 0..10 {
             last = rescue.sign_in("ann", Redacted::new("x".to_owned()), None).await.err();
         }
-        assert!(matches!(last, Some(SignInError::TooMany { .. })), "{last:?}");
+        std::assert_matches!(last, Some(SignInError::TooMany { .. }), "{last:?}");
     }
 
     #[tokio::test]

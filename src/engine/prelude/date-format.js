@@ -54,7 +54,7 @@ export function withDefaults(options, needed, defaults) {
 /** @type {(locale: Locale, options: Options) => unknown} */
 function hourCycleOf(locale, { hour12, hourCycle = locale.hourCycle }) {
   if (hour12 === undefined) return hourCycle;
-  // ECMA-402 since 2024, for all locales that the runtime has. Node 20 differs.
+  // ECMA-402 since 2024, for all locales that the runtime has.
   return hour12 ? "h12" : "h23";
 }
 

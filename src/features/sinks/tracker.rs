@@ -248,7 +248,7 @@ impl SinkService {
     }
 
     async fn keep_swept(self: &Arc<Self>) {
-        for tick in 0_u64.. {
+        for tick in 0..=u64::MAX {
             let this = Arc::clone(self);
             let looks = tick.is_multiple_of(LOOK_EVERY);
             let swept = worker::block("freeing the change logs", move || {

@@ -202,7 +202,7 @@ mod tests {
             pack(
                 &mut messages,
                 room * merge.approx_size(),
-                Owners::from_slice(&to.map(NodeId)),
+                Owners::from(to.map(NodeId)),
                 (None, merge.clone()),
                 (at, 0),
             );

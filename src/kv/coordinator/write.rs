@@ -302,7 +302,7 @@ impl Run {
         // This comes after the effects, because reading again moves the floor, which must match each object sent.
         if let Some(to) = self.again.take() {
             match self.read_again(kv) {
-                Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
+                Some(object) => out(self.send(Owners::from([to]), &object, self.core.round())),
                 None => self.core.handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
             }
             self.perform_effects(kv, out);
@@ -316,7 +316,7 @@ impl Run {
             match effect {
                 write::Effect::Send { to, object, round } => {
                     // The object is encoded once for all its owners.
-                    let mut owners = Owners::from_slice(&[to]);
+                    let mut owners = Owners::from([to]);
                     next = self.core.poll_effect();
                     while let Some(write::Effect::Send { to, object: same, .. }) = &next
                         && Arc::ptr_eq(same, &object)

@@ -15,8 +15,6 @@ use ringfort_store::cache_size;
 const CACHE_BYTES: u64 = 16 << 20;
 /// What the cache needs for an entry beside its key and its cell.
 const ENTRY_BYTES: usize = 200;
-/// The cache sizes its history of evicted keys by this number.
-const EXPECTED_ENTRIES: usize = 64 << 10;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
@@ -51,7 +49,7 @@ pub(super) struct Promises {
 
 impl Promises {
     pub(super) fn new() -> Self {
-        let cache = Cache::with_weighter(EXPECTED_ENTRIES, cache_size::scaled(CACHE_BYTES), Size);
+        let cache = Cache::with_weighter(cache_size::scaled(CACHE_BYTES), Size);
         Self { cache: Mutex::new(cache), failing_voters: Mutex::default() }
     }
 

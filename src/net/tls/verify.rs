@@ -34,7 +34,7 @@ type Check = dyn Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sy
 pub fn servers_by(
     check: impl Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
 ) -> Arc<dyn ServerCertVerifier> {
-    let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = crate::tls::provider().signature_verification_algorithms;
     Arc::new(Verifier { check: Box::new(check), algorithms })
 }
 

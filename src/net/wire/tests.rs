@@ -92,7 +92,7 @@ fn a_length_is_within_the_limit_of_who_sends() {
     let fits = encode(Kind::Message, 0, &vec![1; GUEST_FRAME_BYTES_MAX - 6]).unwrap();
     assert_eq!(read(&fits).unwrap().len(), 1);
     let longer = encode(Kind::Message, 0, &vec![1; GUEST_FRAME_BYTES_MAX - 5]).unwrap();
-    assert!(matches!(read(&longer), Err(FrameError::TooLong { .. })));
+    std::assert_matches!(read(&longer), Err(FrameError::TooLong { .. }));
     let longest = encode(Kind::Question, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
     assert_eq!(longest.len(), PEER_FRAME_BYTES_MAX + 4);
     assert_eq!(encode(Kind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]), None);
@@ -132,7 +132,7 @@ fn parts_are_judged_before_their_bytes_are_taken() {
     }
     assert!(decoder.held() <= 2 * PEER_MESSAGE_BYTES_MAX, "{}", decoder.held());
     let too_long = decoder.next(&mut &full[..head]);
-    assert!(matches!(too_long, Err(FrameError::TooLong { .. })), "{too_long:?}");
+    std::assert_matches!(too_long, Err(FrameError::TooLong { .. }), "{too_long:?}");
 }
 
 fn bytes_of(piece: &Piece<'_>) -> Vec<u8> {

@@ -48,7 +48,7 @@ fn the_worst_of_everything_fits_and_says_what_was_cut() {
 fn foreign_bytes_are_refused_before_they_cost_anything() {
     assert_eq!(Report::parse(&vec![b' '; CRASH_BYTES_MAX + 1]), Err(CrashError::TooLarge(CRASH_BYTES_MAX + 1)));
     for bad in ["", "{}", "[]", "null", "{\"version\":1}"] {
-        assert!(matches!(Report::parse(bad.as_bytes()), Err(CrashError::Content(_))), "{bad}");
+        std::assert_matches!(Report::parse(bad.as_bytes()), Err(CrashError::Content(_)), "{bad}");
     }
     let other = Report { node: NodeId(3), ..report() };
     assert_eq!(Report::parse(&other.encode()), Err(CrashError::OtherNode));

@@ -33,7 +33,7 @@ fn all_pieces_together_weigh_what_the_whole_state_does() {
     let mut state = State::default();
     let user = User { password_hash: "!".to_owned(), scopes: Vec::new(), made_ms: 1 };
     state.users.insert("ann".to_owned(), user);
-    let whole = postcard::to_allocvec(&state).unwrap().len() as u64;
+    let whole = postcard::to_vec(&state).unwrap().len() as u64;
     let parts = held(&state);
     assert_eq!(parts.iter().map(|(_, held)| held.bytes).sum::<u64>(), whole);
     let users = parts.iter().find(|(id, _)| *id == Id::Users).unwrap().1;

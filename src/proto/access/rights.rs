@@ -274,11 +274,11 @@ mod tests {
     fn rights_without_areas_are_stored_as_scopes_were_and_others_in_these_bytes() {
         let before: Vec<_> =
             Scope::ALL.into_iter().filter(|scope| !scope.is_for_pages() && *scope != Scope::Routes).collect();
-        let bytes = postcard::to_stdvec(&before).unwrap();
+        let bytes = postcard::to_vec(&before).unwrap();
         assert_eq!(postcard::from_bytes::<Rights>(&bytes).unwrap(), before.clone().into());
-        assert_eq!(postcard::to_stdvec(&Rights::from(before)).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&Rights::from(before)).unwrap(), bytes);
         let limited = Rights { scopes: vec![Scope::DeviceRead, Scope::DataRead], only: vec![area("a"), area("b/c/")] };
-        let stored = postcard::to_stdvec(&limited).unwrap();
+        let stored = postcard::to_vec(&limited).unwrap();
         assert_eq!(codec::hex(&stored), "0400060701610007016202632f");
         assert_eq!(postcard::from_bytes::<Rights>(&stored).unwrap(), limited);
         #[derive(serde::Deserialize)]
@@ -291,7 +291,7 @@ mod tests {
             Admin,
             DataRead,
         }
-        assert_eq!(codec::hex(&postcard::to_stdvec(&Rights::from(vec![Scope::Routes])).unwrap()), "0108");
+        assert_eq!(codec::hex(&postcard::to_vec(&Rights::from(vec![Scope::Routes])).unwrap()), "0108");
         assert!(
             postcard::from_bytes::<Vec<ScopeBeforeAreas>>(&stored).is_err(),
             "who knows no areas does not leave them out"

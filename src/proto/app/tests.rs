@@ -125,12 +125,12 @@ fn the_stored_bytes_stay_as_they_are() {
     ];
     let mut lines = Vec::new();
     for command in commands {
-        lines.push(codec::hex(&postcard::to_stdvec(&command).unwrap()));
+        lines.push(codec::hex(&postcard::to_vec(&command).unwrap()));
         let _the_last_is_stale = order(&mut state, command);
     }
-    lines.push(codec::hex(&postcard::to_stdvec(&state.sections.app).unwrap()));
+    lines.push(codec::hex(&postcard::to_vec(&state.sections.app).unwrap()));
     assert_eq!(lines, include_str!("golden_v1.hex").lines().collect::<Vec<_>>());
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
 }
 
 #[test]

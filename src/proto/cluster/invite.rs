@@ -77,7 +77,7 @@ impl JoinToken {
         let expires_ms = *expires_ms;
         let seeds = seeds.clone();
         let body = Body { authority, secret, expires_ms, seeds };
-        let body = postcard::to_stdvec(&body).unwrap_or_else(|error| {
+        let body = postcard::to_vec(&body).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here, and any test would find that bug.
             unreachable!("a token must be representable: {error}")
         });

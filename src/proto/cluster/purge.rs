@@ -397,7 +397,7 @@ mod tests {
 
         purge.refused_by(B);
         purge.handle_timeout(ANSWER_MS);
-        assert!(matches!(purge.poll_effect(), Some(Effect::Tell { to: C, .. })));
+        std::assert_matches!(purge.poll_effect(), Some(Effect::Tell { to: C, .. }));
         purge.removed(C);
         assert!(purge.has_ended());
     }

@@ -56,15 +56,7 @@ impl State {
                 }
                 Ok(applied)
             }
-            AppCommand::Remove { revision } => {
-                self.current_app()?;
-                let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
-                self.switch_app(rest, revision, 0)?;
-                self.sections.app_site = Default::default();
-                self.sections.app_buckets = Default::default();
-                self.sections.rolled_back_package = None;
-                Ok(Applied::Removed)
-            }
+            AppCommand::Remove { revision } => self.remove_app(app, revision),
             AppCommand::Hold(is_held) => {
                 let was_held = std::mem::replace(&mut self.sections.app_site.is_held, is_held);
                 Ok(if was_held == is_held { Applied::Unchanged } else { Applied::Changed })
@@ -93,6 +85,17 @@ impl State {
                 Ok(Applied::Changed)
             }
         }
+    }
+
+    fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
+        self.current_app()?;
+        let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
+        self.switch_app(rest, revision, 0)?;
+
+        self.sections.app_site = Default::default();
+        self.sections.app_buckets = Default::default();
+        self.sections.rolled_back_package = None;
+        Ok(Applied::Removed)
     }
 
     /// Whether a restore keeps the app's code from running.

@@ -327,7 +327,7 @@ mod tests {
         state.sections.format = Level::OLDEST.format();
         note(&mut state, "any text");
 
-        let bytes = postcard::to_stdvec(&state).unwrap();
+        let bytes = postcard::to_vec(&state).unwrap();
         let chain = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
         assert!(bytes.ends_with(&[&[21, 22], &chain[..], &chain].concat()), "{bytes:?}");
 

@@ -17,7 +17,7 @@ const NESTING_MAX: usize = 2;
 impl Command {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).unwrap_or_else(|error| {
+        postcard::to_vec(self).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here, and any test would find that bug.
             unreachable!("a command must be representable: {error}")
         })

@@ -290,10 +290,10 @@ mod tests {
     fn golden_bytes_of_fleets() {
         let mut state = with_fleet();
         state.apply(block()).unwrap();
-        let bytes = postcard::to_stdvec(&state).unwrap();
+        let bytes = postcard::to_vec(&state).unwrap();
         assert!(codec::hex(&bytes).ends_with("0b13010166010001010101620001012f0009010178"), "{}", codec::hex(&bytes));
         assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
-        let hex = |command| codec::hex(&postcard::to_stdvec(&command).unwrap());
+        let hex = |command| codec::hex(&postcard::to_vec(&command).unwrap());
         assert_eq!(
             [hex(put("f", &[1], &["b/{id}/"])), hex(block())],
             ["1f000166010001010101620001012f0009", "1f020166010178"]

@@ -302,6 +302,6 @@ mod tests {
 
     #[test]
     fn a_history_is_stored_in_these_bytes() {
-        assert_eq!(codec::hex(&postcard::to_stdvec(&log("1b.2b").history).unwrap()), "02010001010203040200");
+        assert_eq!(codec::hex(&postcard::to_vec(&log("1b.2b").history).unwrap()), "02010001010203040200");
     }
 }

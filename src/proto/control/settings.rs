@@ -147,11 +147,11 @@ mod tests {
             .unwrap();
         state.apply(Command::RemoveToken { id: 0 }).unwrap();
         assert_eq!(state.removed_token(&[7; 32]), Some("t"));
-        let bytes = postcard::to_stdvec(&state).unwrap();
+        let bytes = postcard::to_vec(&state).unwrap();
         let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
         assert!(codec::hex(&bytes).ends_with(&sections), "{}", codec::hex(&bytes));
         assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
         let command = Command::Set([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
-        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), "1e010161010131");
+        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), "1e010161010131");
     }
 }

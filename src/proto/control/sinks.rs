@@ -322,7 +322,7 @@ mod tests {
         let mut state = state();
         let name = || "x".to_owned();
         state.apply(Command::Sink(put("x"))).unwrap();
-        let stored = postcard::to_stdvec(&state).unwrap();
+        let stored = postcard::to_vec(&state).unwrap();
         assert!(codec::hex(&stored).ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001"));
         assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
         let commands = [
@@ -333,6 +333,6 @@ mod tests {
             SinkCommand::Copied { feed: SinkId(1), copies: 2, to: Some(Blob(b"k"[..].into())) },
         ];
         let golden = "0001780101620108687474703a2f2f61010203010173000101780201780103017804010201016b";
-        assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), golden);
+        assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), golden);
     }
 }

@@ -8,6 +8,7 @@
 //! Every new part is a section. Bytes that do not decode, and an unknown tag, are errors.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::fmt;
 
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
@@ -124,7 +125,7 @@ pub struct Sections {
 
 impl Sections {
     /// Encodes the sections that are in use, in ascending order of tags.
-    fn encode(state: &State) -> postcard::Result<Vec<(u32, Blob)>> {
+    fn encode(state: &State) -> Result<Vec<(u32, Blob)>, postcard::SerializerError<Infallible, Infallible>> {
         let Self {
             format,
             documents,
@@ -162,38 +163,38 @@ impl Sections {
         let records = [state.audit.records(), state.access_audit.records()];
 
         let all = [
-            format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
-            documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
-            (!sources.is_empty()).then(|| (SOURCES, postcard::to_stdvec(sources))),
-            (sinks.last_id > 0).then(|| (SINKS, postcard::to_stdvec(sinks))),
-            (**site != Site::default()).then(|| (SITE, postcard::to_stdvec(site))),
-            (**fences != Fences::default()).then(|| (FENCES, postcard::to_stdvec(fences))),
-            (*lives != Lives::default()).then(|| (LIVES, postcard::to_stdvec(lives))),
-            (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_stdvec(schemas))),
-            (!settings.is_empty()).then(|| (SETTINGS, postcard::to_stdvec(settings))),
-            (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_stdvec(removed_tokens))),
-            (!fleets.is_empty()).then(|| (FLEETS, postcard::to_stdvec(fleets))),
-            (*restored_ms > 0).then(|| (RESTORED, postcard::to_stdvec(restored_ms))),
-            first_bucket_scoped_by_name.map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_stdvec(&first))),
-            (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
-            (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
-            (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
-            (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_stdvec(sink_authorizations))),
-            (**trust != Trust::default()).then(|| (TRUST, postcard::to_stdvec(trust))),
-            (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
-            (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_stdvec(stamp_floors))),
-            records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_stdvec(&records))),
-            (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_stdvec(app_secrets))),
-            (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_stdvec(user_groups))),
-            (**hub != HubState::default()).then(|| (HUB, postcard::to_stdvec(hub))),
-            restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_stdvec(copy))),
-            (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_stdvec(app_buckets))),
-            (!history.is_empty()).then(|| (HISTORY, postcard::to_stdvec(history))),
-            (site.clock_offset_ms != 0).then(|| (SITE_CLOCK, postcard::to_stdvec(&site.clock_offset_ms))),
+            format.as_ref().map(|format| (FORMAT, postcard::to_vec(format))),
+            documents.is_used().then(|| (DOCUMENTS, postcard::to_vec(documents))),
+            (!sources.is_empty()).then(|| (SOURCES, postcard::to_vec(sources))),
+            (sinks.last_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
+            (**site != Site::default()).then(|| (SITE, postcard::to_vec(site))),
+            (**fences != Fences::default()).then(|| (FENCES, postcard::to_vec(fences))),
+            (*lives != Lives::default()).then(|| (LIVES, postcard::to_vec(lives))),
+            (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_vec(schemas))),
+            (!settings.is_empty()).then(|| (SETTINGS, postcard::to_vec(settings))),
+            (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
+            (!fleets.is_empty()).then(|| (FLEETS, postcard::to_vec(fleets))),
+            (*restored_ms > 0).then(|| (RESTORED, postcard::to_vec(restored_ms))),
+            first_bucket_scoped_by_name.map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first))),
+            (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
+            (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
+            (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
+            (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
+            (**trust != Trust::default()).then(|| (TRUST, postcard::to_vec(trust))),
+            (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_vec(app_site))),
+            (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_vec(stamp_floors))),
+            records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_vec(&records))),
+            (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_vec(app_secrets))),
+            (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_vec(user_groups))),
+            (**hub != HubState::default()).then(|| (HUB, postcard::to_vec(hub))),
+            restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_vec(copy))),
+            (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_vec(app_buckets))),
+            (!history.is_empty()).then(|| (HISTORY, postcard::to_vec(history))),
+            (site.clock_offset_ms != 0).then(|| (SITE_CLOCK, postcard::to_vec(&site.clock_offset_ms))),
             (session_audit.head().seq > 0)
-                .then(|| (SESSION_AUDIT, postcard::to_stdvec(&(session_audit, session_audit.records())))),
-            (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_stdvec(&tables))),
-            rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_stdvec(&package))),
+                .then(|| (SESSION_AUDIT, postcard::to_vec(&(session_audit, session_audit.records())))),
+            (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&tables))),
+            rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }

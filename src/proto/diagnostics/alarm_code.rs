@@ -591,7 +591,7 @@ mod tests {
     #[test]
     fn below_level_four_a_set_decodes_as_64_bits() {
         let set = CodeSet::from_iter([Code::DiskFull, Code::ControlDiverged]).impaired();
-        let bytes = postcard::to_stdvec(&set.for_level(Level::OLDEST)).unwrap();
+        let bytes = postcard::to_vec(&set.for_level(Level::OLDEST)).unwrap();
 
         assert_eq!(postcard::from_bytes::<u64>(&bytes), Ok(1 << 63 | 1 << 4));
         assert_eq!(set.for_level(Level::FOUR), set);

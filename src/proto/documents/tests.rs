@@ -107,9 +107,9 @@ fn a_time_needs_its_zone() {
 fn documents_have_these_bytes() {
     let mut state = State::default();
     let command = put("one", Some(7), Some(0), 5);
-    let head = postcard::to_stdvec(&state).unwrap();
+    let head = postcard::to_vec(&state).unwrap();
     state.sections.documents.apply(command.clone(), 0).unwrap();
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     let stored =
         [codec::hex(&Command::Document(command).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
     assert_eq!(stored.join("\n"), include_str!("golden_v1.hex").trim());

@@ -143,7 +143,7 @@ fn the_hub_has_these_bytes() {
     let commands = [offer("1", 5), request("r", 6), decide("r", RequestStatus::Declined)].map(Command::Hub);
     let sha256 = "07".repeat(32);
     let expected = format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
-    assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), expected);
+    assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), expected);
 
     let mut state = at_level(Level::OLDEST);
     for command in commands.into_iter().chain([Command::Hub(offer("1", 7))]) {
@@ -151,7 +151,7 @@ fn the_hub_has_these_bytes() {
     }
     state.record_rollback(OfferKind::Release, "2".to_owned());
 
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
     assert!(codec::hex(&bytes).ends_with(&section), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
@@ -162,7 +162,7 @@ fn the_check_of_an_offered_release_has_these_bytes() {
     let preview = Preview { release: "1".to_owned(), file: ReleaseFile { bytes: 5, sha256: [7; 32] } };
     let detail = preview.audit_record_of_check(Origin::Hub([8; 32])).detail.unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
-    assert_eq!(codec::hex(&postcard::to_stdvec(&detail).unwrap()), expected);
+    assert_eq!(codec::hex(&postcard::to_vec(&detail).unwrap()), expected);
 }
 
 #[test]

@@ -41,12 +41,12 @@ pub struct Dot {
 
 /// The highest known counter of each actor. Sorted by actor, without zero counters.
 #[derive(Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct VersionVector(SmallVec<[(Actor, u64); 3]>);
+pub struct VersionVector(SmallVec<(Actor, u64), 3>);
 
 impl Clone for VersionVector {
     /// The derived one would copy entry by entry.
     fn clone(&self) -> Self {
-        Self(SmallVec::from_slice(&self.0))
+        Self(SmallVec::from(self.0.as_slice()))
     }
 }
 

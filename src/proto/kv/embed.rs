@@ -134,10 +134,10 @@ mod tests {
         let others = [r#"{"kwh":-1e999}"#, "[1e-99999]", r#""\ud800""#, r#"{"\udc00":1}"#].map(str::to_owned);
         for json in [nested(DEPTH_MAX + 1), nested(20_000), "9".repeat(NUMBER_BYTES_MAX + 1)].into_iter().chain(others)
         {
-            assert!(matches!(Json::of(json.as_bytes()), Json::Extreme), "{json:.40}");
+            std::assert_matches!(Json::of(json.as_bytes()), Json::Extreme, "{json:.40}");
         }
-        assert!(matches!(Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#), Json::Extreme));
-        assert!(matches!(Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#), Json::Extreme));
-        assert!(matches!(Json::of(b"[1"), Json::Invalid));
+        std::assert_matches!(Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#), Json::Extreme);
+        std::assert_matches!(Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#), Json::Extreme);
+        std::assert_matches!(Json::of(b"[1"), Json::Invalid);
     }
 }

@@ -120,7 +120,7 @@ impl Index {
     /// The prefix of all its rows. Never 0.
     #[must_use]
     pub fn id(&self) -> u64 {
-        checksum::sha256_u64(&[&postcard::to_stdvec(self).unwrap_or_default()]).max(1)
+        checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
 
     /// The field's values in all siblings that are live at `now_ms`.

@@ -63,12 +63,12 @@ pub fn is_internal_bucket(name: &str) -> bool {
 
 /// The key of an object in the index. The partition comes first, so that each partition is one range.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct IndexKey(SmallVec<[u8; 32]>);
+pub struct IndexKey(SmallVec<u8, 32>);
 
 impl Clone for IndexKey {
     /// The derived one would copy byte by byte.
     fn clone(&self) -> Self {
-        Self(SmallVec::from_slice(&self.0))
+        Self(SmallVec::from(self.0.as_slice()))
     }
 }
 
@@ -85,8 +85,8 @@ impl IndexKey {
     pub fn in_partition(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Self {
         let mut bytes = SmallVec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
         bytes.push(partition.0);
-        bytes.extend_from_slice(&bucket.0.to_be_bytes());
-        bytes.extend_from_slice(key);
+        bytes.extend_from_slice_copy(&bucket.0.to_be_bytes());
+        bytes.extend_from_slice_copy(key);
         Self(bytes)
     }
 
@@ -97,14 +97,14 @@ impl IndexKey {
         let [partition, b0, b1, b2, b3] = *prefix;
         let bucket = BucketId(u32::from_be_bytes([b0, b1, b2, b3]));
         let fits = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
-        (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from_slice(bytes)))
+        (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from(bytes)))
     }
 
     /// Takes already validated bytes from one of this node's records. Hashing them again would double the cost of using
     /// them.
     #[must_use]
     pub fn of_record(bytes: &[u8]) -> Self {
-        Self(SmallVec::from_slice(bytes))
+        Self(SmallVec::from(bytes))
     }
 
     #[must_use]

@@ -73,7 +73,7 @@ impl Record {
 
     /// `(stamp, dot)` is the latest write in the record.
     fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
-        let body = Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into());
+        let body = Blob(postcard::to_vec(&(VERSION, self)).unwrap_or_default().into());
         let items =
             Sibling { dot, stamp, expires_ms: Some(0), content: Content::Value { content_type: String::new(), body } };
         vec![view(json, stamp, self.ends.and_then(|(_, at)| at)), items]

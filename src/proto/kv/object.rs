@@ -147,11 +147,11 @@ impl Object {
     /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
     #[must_use]
     pub fn etag(&self, now_ms: u64) -> String {
-        let mut bytes = SmallVec::<[u8; 24]>::with_capacity(self.siblings.len() * 24);
+        let mut bytes = SmallVec::<u8, 24>::with_capacity(self.siblings.len() * 24);
         for Sibling { dot, .. } in self.live(now_ms) {
-            bytes.extend_from_slice(&dot.actor.node.0.to_le_bytes());
-            bytes.extend_from_slice(&dot.actor.incarnation.0.to_le_bytes());
-            bytes.extend_from_slice(&dot.counter.to_le_bytes());
+            bytes.extend_from_slice_copy(&dot.actor.node.0.to_le_bytes());
+            bytes.extend_from_slice_copy(&dot.actor.incarnation.0.to_le_bytes());
+            bytes.extend_from_slice_copy(&dot.counter.to_le_bytes());
         }
         ["\"", &codec::hex(&checksum::sha256_16(&[&bytes])), "\""].concat()
     }
@@ -184,13 +184,13 @@ impl Object {
     /// operations.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        let values: SmallVec<[_; 3]> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
+        let values: SmallVec<_, 3> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
         let covered = (&self.context, values);
 
         // Each write computes this, so the usual case does not allocate.
         match postcard::to_slice(&covered, &mut [0; 256]) {
             Ok(bytes) => xxh3_64(bytes),
-            Err(_too_long) => xxh3_64(&postcard::to_extend(&covered, Vec::new()).unwrap_or_default()),
+            Err(_too_long) => xxh3_64(&postcard::to_vec(&covered).unwrap_or_default()),
         }
     }
 

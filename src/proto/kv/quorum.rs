@@ -11,7 +11,7 @@ pub mod read;
 pub mod write;
 
 /// Owners of a key. The usual three need no allocation.
-pub type Owners = SmallVec<[NodeId; 3]>;
+pub type Owners = SmallVec<NodeId, 3>;
 
 /// A rule that requires `need` of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -40,7 +40,7 @@ impl Change {
     /// A version of a strong key. A retry makes no second version there, so the version stands for the operation.
     #[must_use]
     pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
-        let op = xxhash_rust::xxh3::xxh3_128(&postcard::to_stdvec(&(version.stamp, version.dot)).unwrap_or_default());
+        let op = xxhash_rust::xxh3::xxh3_128(&postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default());
         Self { key: Blob(key.to_vec().into()), version, replaces: Vec::new(), cause: Cause::Write(OpId(op)), logged_ms }
     }
 
@@ -53,8 +53,9 @@ impl Change {
     /// Without a checksum: the object around it has one.
     #[must_use]
     pub fn encode(&self) -> Blob {
-        let bytes = Vec::with_capacity(160 + self.bytes());
-        Blob(postcard::to_extend(&(VERSION, self), bytes).unwrap_or_default().into())
+        let mut bytes = Vec::with_capacity(160 + self.bytes());
+        ringfort_base::codec::append(&mut bytes, &(VERSION, self));
+        Blob(bytes.into())
     }
 
     #[must_use]

@@ -51,7 +51,7 @@ pub struct Progress {
 impl Progress {
     #[must_use]
     pub fn encode(&self) -> Blob {
-        Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into())
+        Blob(postcard::to_vec(&(VERSION, self)).unwrap_or_default().into())
     }
 
     /// The union of an object's siblings, including expired ones, which are still valid.

@@ -101,14 +101,14 @@ fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
     let mut state = three_machines("0.4.0");
     announce(&mut state, &[1, 2], release::own());
 
-    assert!(matches!(next_step(&state, |_| Liveness::Up), RaiseStep::Propose(_)));
+    std::assert_matches!(next_step(&state, |_| Liveness::Up), RaiseStep::Propose(_));
 }
 
 #[test]
 fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
     let mut state = three_machines("0.5.0");
     announce(&mut state, &[3], "0.4.0");
-    assert!(matches!(preflight::check(&state, None), Err(Unsupported::Peer { release, .. }) if release == "0.4.0"));
+    std::assert_matches!(preflight::check(&state, None), Err(Unsupported::Peer { release, .. }) if release == "0.4.0");
 
     announce(&mut state, &[3], "0.5.0");
     assert_eq!(preflight::check(&state, None), Err(Unsupported::Level(0)));
@@ -149,10 +149,10 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
 #[test]
 fn level_one_has_these_bytes() {
     let mut state = State::default();
-    let head = postcard::to_stdvec(&state).unwrap();
+    let head = postcard::to_vec(&state).unwrap();
     let format = Format { level: Level(1), release: "0.3.0".to_owned() };
     state.sections.format = Some(format.clone());
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     let stored =
         [codec::hex(&Command::RaiseLevel(format).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
     assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
@@ -165,7 +165,7 @@ fn level_two_has_these_bytes() {
     state.sections.restored_ms = 300;
     state.sections.first_bucket_scoped_by_name = Some(BucketId(7));
     state.sections.site.without_ttl.insert("m".to_owned());
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     let commands = [Command::RaiseFloors { at_ms: 300 }, Command::StartCacheDrops].map(|it| codec::hex(&it.to_bytes()));
     let (of_commands, of_sections) = include_str!("golden_level_2.hex").trim().rsplit_once('\n').unwrap();
     assert_eq!(commands.join("\n"), of_commands);
@@ -177,7 +177,7 @@ fn level_two_has_these_bytes() {
 fn volumes_and_the_end_of_presence_have_these_bytes() {
     let mut state = State::default();
     state.sections.fleet_volumes.insert("m".to_owned(), 300);
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     let volume = Command::Fleet(FleetCommand::SetVolume { name: "m".to_owned(), bytes_per_hour: 300 });
     let commands = [volume, Command::StopPresence { bucket: "b".to_owned() }].map(|it| codec::hex(&it.to_bytes()));
     let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex").trim().rsplit_once('\n').unwrap();
@@ -209,7 +209,7 @@ fn level_three_has_these_bytes() {
     state.sections.app_site.is_held = true;
     state.sections.app_site.outputs.insert("b".to_owned());
     state.sections.stamp_floors.insert(BucketId(7), crate::kv::object::Stamp(300));
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }

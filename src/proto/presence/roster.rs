@@ -12,7 +12,7 @@ use ringfort_base::id::NodeId;
 struct Seen {
     version: u64,
     /// Each with the TTL of its row.
-    nodes: SmallVec<[(NodeId, u64); 1]>,
+    nodes: SmallVec<(NodeId, u64), 1>,
 }
 
 /// How many ids are present.

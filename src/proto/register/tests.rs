@@ -102,7 +102,7 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     let (mut state, register) = cluster(3);
     let retire = TaskCommand::Retire { life: life(2), leader: Leader::default() };
     state.apply(Command::Task(retire.clone())).unwrap();
-    let stored = postcard::to_stdvec(&state).unwrap();
+    let stored = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
     assert_eq!(
         codec::hex(&stored[stored.len() - 45..]),
@@ -112,7 +112,7 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     let commands =
         [Command::Task(enrol), Command::Task(retire), Command::RaiseFences { register: "r".to_owned(), floor: 5 }];
     assert_eq!(
-        codec::hex(&postcard::to_stdvec(&commands).unwrap()),
+        codec::hex(&postcard::to_vec(&commands).unwrap()),
         "1504026731b81701010175011505026732b8170200001c017205"
     );
 }
@@ -170,7 +170,7 @@ fn a_life_ends_only_when_a_rival_asks_after_a_whole_patience_under_one_leader() 
     let challenge = || TaskRequest::Challenge(life(1));
     assert_eq!(site.ask(enrol(1)), TaskResponse::Recorded);
     site.wait(10);
-    assert!(matches!(site.ask(beat(1)), TaskResponse::Program { .. }), "nobody has asked for its ids");
+    std::assert_matches!(site.ask(beat(1)), TaskResponse::Program { .. }, "nobody has asked for its ids");
     site.wait(2);
     assert_eq!(site.ask(challenge()), TaskResponse::Heard { silent_ms: 2000 });
     site.wait(1);
@@ -195,7 +195,7 @@ fn a_life_ends_only_when_a_rival_asks_after_a_whole_patience_under_one_leader() 
 fn a_full_table_gives_up_a_silent_life() {
     let mut site = Site::new(1, Tasks::default());
     (0..1000).for_each(|random| assert_eq!(site.ask(enrol(random)), TaskResponse::Recorded));
-    assert!(matches!(site.ask(enrol(1000)), TaskResponse::Refused(TaskError::Full { .. })));
+    std::assert_matches!(site.ask(enrol(1000)), TaskResponse::Refused(TaskError::Full { .. }));
     site.wait(3);
     site.ask(beat(0));
     assert_eq!(site.ask(enrol(1000)), TaskResponse::Recorded);

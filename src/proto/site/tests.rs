@@ -75,13 +75,13 @@ fn stored_and_sent_forms_keep_their_bytes() {
     let invite = Command::Site(SiteCommand::Invite(Invite { hash: [7; 32], expires_ms: 9, terms: terms.clone() }));
     let commands = [link(2, terms.clone(), Kind::Lww), invite, Command::Site(SiteCommand::Remove)];
     commands.iter().take(2).for_each(|command| assert!(state.apply(command.clone()).is_ok()));
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
     let wanted = Wanted { bucket: "a".to_owned(), key: blob("k"), dots: vec![dot(1)] };
     let parcel = exchange::Parcel { objects: vec![(wanted, object(&[1], &[1]))], steady_ms: 3 };
     let body = exchange::Call::Deliver(Some((Floors { layout: 4, by_partition: vec![5] }, parcel)));
     let bytes = [
-        postcard::to_stdvec(&commands).unwrap(),
-        postcard::to_stdvec(&state.sections.site).unwrap(),
+        postcard::to_vec(&commands).unwrap(),
+        postcard::to_vec(&state.sections.site).unwrap(),
         Frame { cluster: ClusterId(1), level: Level(1), body }.encode(),
     ];
     let mut lines = bytes.map(|bytes| codec::hex(&bytes)).to_vec();

@@ -116,7 +116,7 @@ fn a_source_protects_its_task_and_its_bucket() {
         Command::Source(SourceCommand::Remove { name: name("plain") }),
         Command::Source(approve(2)),
     ] {
-        assert!(matches!(state.apply(command.clone()), Err(Refused::Rejected { .. })), "{command:?}");
+        std::assert_matches!(state.apply(command.clone()), Err(Refused::Rejected { .. }), "{command:?}");
         assert_eq!(state, before);
     }
     apply(&mut state, SourceCommand::Remove { name: name("s") }).unwrap();
@@ -209,11 +209,11 @@ fn the_stored_bytes_stay() {
         approve(2),
         report(1, 10, Some(Trouble::Empty), imported(1)),
     ];
-    let bytes = [postcard::to_stdvec(&state.sections.sources).unwrap(), postcard::to_stdvec(&commands).unwrap()];
+    let bytes = [postcard::to_vec(&state.sections.sources).unwrap(), postcard::to_vec(&commands).unwrap()];
     let golden: Vec<&str> = include_str!("golden_v1.hex").lines().collect();
     assert_eq!(bytes.iter().map(|bytes| codec::hex(bytes)).collect::<Vec<_>>(), golden);
-    let stored = postcard::to_stdvec(&state).unwrap();
+    let stored = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
-    let section = [vec![3], postcard::to_stdvec(&bytes[0]).unwrap()].concat();
+    let section = [vec![3], postcard::to_vec(&bytes[0]).unwrap()].concat();
     assert!(stored.ends_with(&section), "the section has the tag 3");
 }

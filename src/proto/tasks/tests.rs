@@ -292,7 +292,7 @@ fn tasks_are_stored_with_or_without_an_update() {
     assert!(state.buckets.contains_key(BUCKET));
     for newest in ["", "1.3.0"] {
         state.update.newest = newest.to_owned();
-        assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
+        assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
     }
 }
 
@@ -329,7 +329,7 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
     }
     let row = &tasks.all["t"].rows.all()[0];
     let commands = commands.into_iter().flat_map(|command| Command::Task(command).to_bytes()).collect();
-    let stored = [commands, postcard::to_stdvec(&tasks).unwrap(), row.encode(Some("n1"))];
+    let stored = [commands, postcard::to_vec(&tasks).unwrap(), row.encode(Some("n1"))];
     assert_eq!(Row::decode(&stored[2]), Some((row.clone(), Some("n1".to_owned()))));
     assert_eq!(stored.map(|bytes| codec::hex(&bytes)).join("\n"), include_str!("golden_v1.hex").trim());
 }

@@ -397,7 +397,7 @@ impl Share {
     fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
         let limit = self.table.limits(self.owner).of(pool);
         let within_limit = |held: usize| Some(held + amount).filter(|sum| *sum <= limit);
-        let grown = self.held(pool).fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
+        let grown = self.held(pool).try_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
         grown.map(drop).map_err(|_held| self.refuse(&pool.in_words(limit)))
     }
 

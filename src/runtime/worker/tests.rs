@@ -52,7 +52,7 @@ async fn what_blocks_is_named_measured_and_its_panic_is_an_error() {
     let named = block("test-blocking", || Ok(name())).await.unwrap();
     assert_eq!(named, Some("test-blocking"));
     let failed: Result<(), NodeError> = block("test-blocking", || panic!("it happens")).await;
-    assert!(matches!(failed, Err(NodeError::Io { doing: "test-blocking", .. })));
+    std::assert_matches!(failed, Err(NodeError::Io { doing: "test-blocking", .. }));
     let looked = looked("test-blocking");
     assert_eq!((looked.turns, looked.failed), (2, 1));
     assert!(looked.busy <= begun.elapsed() && looked.longest <= looked.busy + std::time::Duration::from_micros(1));

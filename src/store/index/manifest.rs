@@ -118,7 +118,7 @@ impl Manifest {
         // The other sections describe a tree without blob files. A test compares them with those of the library.
         let sections: [(&str, &[u8]); 8] = [
             ("format_version", &[3]),
-            ("crate_version", b"3.1.10"),
+            ("crate_version", b"3.1.14"),
             ("tree_type", &[0]),
             ("level_count", &[LEVELS]),
             ("filter_hash_type", &[0]),

@@ -43,7 +43,7 @@ pub struct Superblock {
 impl Superblock {
     fn encode(&self) -> Vec<u8> {
         let mut slot = MAGIC.to_vec();
-        slot = postcard::to_extend(self, slot).unwrap_or_else(|error| unreachable!("a superblock encodes: {error}"));
+        ringfort_base::codec::append(&mut slot, self);
         slot.resize(SLOT_BYTES - 4, 0);
         let crc = checksum::crc32c(&[&slot]);
         slot.extend_from_slice(&crc.to_le_bytes());

@@ -96,7 +96,7 @@ impl Block {
 pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut end = 0;
-    for entry in bytes.chunks_exact(ENTRY_BYTES) {
+    for entry in bytes.as_chunks::<ENTRY_BYTES>().0 {
         let Some(block) = Block::decode(entry).filter(|block| block.offset == end && block.bytes > 0) else { break };
         if u64::from(block.end()) > segment_bytes {
             break;

@@ -40,7 +40,7 @@ pub(super) struct Recent(Cache<IndexKey, RecordBytes, Size>);
 
 impl Default for Recent {
     fn default() -> Self {
-        Self(Cache::with_weighter(8, cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64), Size))
+        Self(Cache::with_weighter(cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64), Size))
     }
 }
 

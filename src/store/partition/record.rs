@@ -39,11 +39,11 @@ impl<'a> Record<'a> {
     }
 }
 
-fn head_of(key: &IndexKey) -> SmallVec<[u8; 64]> {
+fn head_of(key: &IndexKey) -> SmallVec<u8, 64> {
     let len = u16::try_from(key.as_bytes().len()).unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
     let [low, high] = len.to_le_bytes();
-    let mut head = SmallVec::from_slice(&[OBJECT, low, high]);
-    head.extend_from_slice(key.as_bytes());
+    let mut head = SmallVec::from([OBJECT, low, high]);
+    head.extend_from_slice_copy(key.as_bytes());
     head
 }
 

@@ -132,7 +132,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let mut partition = self.shared.lock(key.partition());
         let (held, is_stored) = match self.stored_in(&partition, key) {
             Ok(Some(_)) if !self.shared.gaps.hides_newer(key.as_bytes()) => return Ok(None),
-            Ok(Some(held)) => (Some(held).filter(|_| !refill.is_complete), true),
+            Ok(Some(held)) => ((!refill.is_complete).then_some(held), true),
             Ok(None) => (None, false),
             Err(StoreError::Corrupt { .. }) => (None, true),
             Err(error) => return Err(error),

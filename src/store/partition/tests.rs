@@ -300,12 +300,12 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
     rig.gate.full.store(true, Ordering::Relaxed);
     // What the segments that are there have room for is taken.
     let refused = (0..20).find_map(|_| put(&store, "b", &"x".repeat(20_000)).durable_blocking().err());
-    assert!(matches!(refused, Some(StoreError::NoSpace)), "{refused:?}");
+    std::assert_matches!(refused, Some(StoreError::NoSpace), "{refused:?}");
     rig.gate.full.store(false, Ordering::Relaxed);
     assert!(store.is_burnt());
     // Its next dot would claim the one that is not here, though another owner may have it.
     let next = store.update(&place("a"), |old, _| Decision::Store(Arc::new(old.unwrap().clone()), ()));
-    assert!(matches!(next, Err(StoreError::NoSpace)));
+    std::assert_matches!(next, Err(StoreError::NoSpace));
     // What others minted is taken, what is there is read, and what is to go goes.
     let other = Object::default();
     assert!(store.merge(&place("c"), &other, Kind::Siblings, 0).is_ok());
@@ -325,11 +325,11 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     let key = place("a");
     index.apply(&[Change { key: key.as_bytes(), object: Some(b"not an object") }]).unwrap();
     let store = rig.open(index, true);
-    assert!(matches!(store.read(&key), Err(StoreError::Corrupt { .. })));
+    std::assert_matches!(store.read(&key), Err(StoreError::Corrupt { .. }));
     let replaced = store.update(&key, |_, _| -> Decision<()> { panic!("nothing to decide on") });
-    assert!(matches!(replaced, Err(StoreError::Corrupt { .. })));
+    std::assert_matches!(replaced, Err(StoreError::Corrupt { .. }));
     let scanned = store.scan(key.partition(), BucketId(1), Bound::Unbounded, &mut |_, _| ControlFlow::Continue(()));
-    assert!(matches!(scanned, Err(StoreError::Corrupt { .. })), "never silently a part");
+    std::assert_matches!(scanned, Err(StoreError::Corrupt { .. }), "never silently a part");
     let met = store.damage().met();
     assert!(met.times >= 2 && met.last.is_some_and(|(partition, _)| partition == key.partition()), "somebody is told");
     store.close();
@@ -402,7 +402,7 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
         }
         let merged = store.merge(&key, &late, Kind::Siblings, 0);
         assert_eq!(text_of(&store.newest(&key).unwrap().unwrap()), "new");
-        assert!(matches!(merged, Err(StoreError::BelowFloor)), "the sender must not count this copy");
+        std::assert_matches!(merged, Err(StoreError::BelowFloor), "the sender must not count this copy");
     }
     store.merge(&key, &large(3, 9), Kind::Siblings, 1).unwrap().unwrap().durable_blocking().unwrap();
     assert_eq!(store.read(&key).unwrap().unwrap().siblings.len(), 4, "a write that was read again is stored");
@@ -418,7 +418,7 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     assert!(store.agree_to_floor(slot, 3) && !store.raise_floor(slot, 2) && store.floor(slot) == 3);
     let elsewhere = (0..).map(|n: u32| place(&n.to_string())).find(|key| key.partition() == slot).unwrap();
     let merge = |key: &IndexKey, floor| store.merge(key, &large(2, 9), Kind::Siblings, floor);
-    assert!(matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor)));
+    std::assert_matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor));
     assert_eq!(store.newest(&elsewhere).unwrap(), None);
     merge(&place("a"), 2).unwrap().unwrap().durable_blocking().unwrap();
     assert_eq!(store.read(&place("a")).unwrap().unwrap().siblings.len(), 4, "merged with what is there");
@@ -427,7 +427,7 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     put(&store, "b", "new").durable_blocking().unwrap();
     store.update(&elsewhere, |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
     assert_eq!(store.read(&elsewhere).unwrap(), None);
-    assert!(matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor)));
+    std::assert_matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor));
     store.close();
 }
 
@@ -526,7 +526,7 @@ fn a_large_replacement_stays_out_of_the_disk_reserve() {
     store.set_short_of_space(true);
 
     let replace = |text: &str| store.replace(&place("k"), Some(foreign_object(text)), Kind::Lww, 0);
-    assert!(matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace)));
+    std::assert_matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace));
     assert_eq!(read(&store, "k").as_deref(), Some("old"));
 
     replace("small").unwrap().unwrap().durable_blocking().unwrap();

@@ -437,7 +437,7 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
         store.gaps().clear().unwrap();
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
         let scanned = store.scan_at(Some(&frozen), lost.partition(), lost.bucket(), Bound::Unbounded, visit);
-        assert!(matches!(scanned, Err(StoreError::Corrupt { .. })));
+        std::assert_matches!(scanned, Err(StoreError::Corrupt { .. }));
     });
 }
 

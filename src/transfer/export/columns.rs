@@ -123,8 +123,8 @@ mod tests {
         let mut columns = Columns::default();
         columns.add_fields(&text, b"{}").unwrap();
 
-        assert!(matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
-        assert!(matches!(columns.into_ordered(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
+        std::assert_matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_)));
+        std::assert_matches!(columns.into_ordered(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_)));
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::io::{BufReader, Read, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
 
 use quick_xml::events::{BytesStart, Event};
 use zip::ZipArchive;
@@ -67,13 +66,11 @@ struct Part {
 }
 
 struct Archive<'f> {
-    file: &'f File,
     zip: ZipArchive<BufReader<&'f File>>,
     parts: Vec<Part>,
 }
 
-/// Refuses a zip archive that is not a workbook, or too large for calamine. May rewrite timestamps in the file; see
-/// [`copy_timestamp`].
+/// Refuses a zip archive that is not a workbook, or too large for calamine.
 pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
     let has = |end: &str| archive.parts.iter().any(|part| part.name.ends_with(end));
@@ -91,9 +88,7 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
         archive.check_parts(role, &[name.to_owned()].into())?;
     }
 
-    let mut workbooks = archive.check_parts(Role::PackageLinks, &[".rels".to_owned()].into())?;
-    // calamine falls back to this name if the link ends with a slash.
-    workbooks.insert("workbook.xml".to_owned());
+    let workbooks = archive.workbook_names()?;
     archive.check_parts(Role::Workbook, &workbooks)?;
     let links = workbooks.iter().map(|name| format!("{name}.rels")).collect();
     let sheets = archive.check_parts(Role::WorkbookLinks, &links)?;
@@ -103,10 +98,20 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
 /// Whether a workbook that has passed [`check`] asks to be calculated when it is opened. Programs that cannot calculate
 /// write that.
 pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
-    let Archive { mut zip, parts, .. } = Archive::open(file)?;
-    let Some(index) = parts.iter().position(|part| file_name(&part.name) == "workbook.xml") else { return Ok(false) };
-    let mut xml = quick_xml::Reader::from_reader(BufReader::new(zip.by_index(index).map_err(invalid_archive)?));
+    let mut archive = Archive::open(file)?;
+    let workbooks = archive.workbook_names()?;
 
+    let Archive { mut zip, parts } = archive;
+    for (index, part) in parts.iter().enumerate() {
+        if workbooks.contains(file_name(&part.name)) && has_full_calc(zip.by_index(index).map_err(invalid_archive)?)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn has_full_calc(workbook: impl Read) -> io::Result<bool> {
+    let mut xml = quick_xml::Reader::from_reader(BufReader::new(workbook));
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
@@ -143,7 +148,15 @@ impl<'f> Archive<'f> {
             parts
                 .push(Part { name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(), bytes: part.size() });
         }
-        Ok(Self { file, zip, parts })
+        Ok(Self { zip, parts })
+    }
+
+    /// The file names that calamine may take for the workbook part.
+    fn workbook_names(&mut self) -> io::Result<BTreeSet<String>> {
+        let mut names = self.check_parts(Role::PackageLinks, &[".rels".to_owned()].into())?;
+        // calamine falls back to this name if the link ends with a slash.
+        names.insert("workbook.xml".to_owned());
+        Ok(names)
     }
 
     /// Checks the parts with these file names, in any directory. Returns the file names that they link to.
@@ -161,7 +174,6 @@ impl<'f> Archive<'f> {
             }
 
             let part = self.zip.by_index(index).map_err(invalid_archive)?;
-            copy_timestamp(self.file, part.central_header_start(), part.header_start())?;
             let mut content = part.take(bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot parse.
             let measured = if role == Role::Theme { Ok(()) } else { measure(&mut content, role, &mut linked) };
@@ -180,14 +192,6 @@ impl<'f> Archive<'f> {
         }
         Ok(linked)
     }
-}
-
-/// Copies a part's timestamp from the central directory to its local header. Some report generators write two different
-/// timestamps, and calamine refuses that.
-fn copy_timestamp(file: &File, central_header: u64, local_header: u64) -> io::Result<()> {
-    let mut time_and_date = [0; 4];
-    file.read_exact_at(&mut time_and_date, central_header + 12)?;
-    file.write_all_at(&time_and_date, local_header + 10)
 }
 
 /// A reader that fails after `left` bytes. It bounds what the zip library reads while it lists the parts.

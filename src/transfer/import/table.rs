@@ -8,7 +8,7 @@ use crate::import::layout::SKIP_ADVICE;
 use crate::import::text::content_error;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
-pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+pub const SEPARATORS: [u8; 4] = *b",;\t|";
 
 /// How many rows are examined to detect the separator and the layout.
 pub const SAMPLE_ROWS: usize = 50;

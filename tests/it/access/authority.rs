@@ -328,7 +328,8 @@ async fn a_machine_of_another_architecture_is_told_why_it_cannot_join() {
         guest::ask(&site.peer_address(0), authority, &codec::seal(1, tag.as_bytes(), &()), Duration::from_secs(30))
             .await;
     assert!(
-        matches!(JoinResponse::decode(&answer.unwrap()), Ok(JoinResponse::Refused(why)) if why.contains("one architecture"))
+        matches!(JoinResponse::decode(&answer.unwrap()), Ok(JoinResponse::Refused(why)) if why.contains("one architecture")
+        )
     );
 }
 

@@ -530,7 +530,7 @@ fn whatever_a_button_changes_a_token_can_change_too() {
     for button in &buttons {
         if OF_A_BROWSER.contains(&button.path) {
             // Nothing that somebody had to be let in for hides here.
-            assert!(matches!(button.need, Need::Nothing | Need::SignedIn), "{} needs a pair", button.path);
+            std::assert_matches!(button.need, Need::Nothing | Need::SignedIn, "{} needs a pair", button.path);
             continue;
         }
         let pair = PAIRS.iter().find(|(page, ..)| *page == button.path);

@@ -103,7 +103,7 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     node.access.put_user(&Caller::local(), "ann", secret("another fine morning"), vec![Scope::Admin]).await.unwrap();
     assert!(!is_in(node, &b), "its password is another one now");
     assert!(is_in(node, &other));
-    assert!(matches!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.2")).await, Err(SignInError::Wrong)));
+    std::assert_matches!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.2")).await, Err(SignInError::Wrong));
     let again = node.access.sign_in("ann", secret("another fine morning"), from("10.1.1.2")).await.unwrap();
     close(opened).await;
 
@@ -133,9 +133,9 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         node.access.change_own_password(caller, secret(old), secret(new)).await
     };
     let wrong = change(&caller, "not it at all", "another fine morning").await;
-    assert!(matches!(wrong, Err(SignInError::WrongCurrent)), "{wrong:?}");
-    assert!(matches!(change(&caller, PASSWORD, "password1").await, Err(SignInError::Node(_))));
-    assert!(matches!(change(&Caller::local(), PASSWORD, "another fine morning").await, Err(SignInError::Node(_))));
+    std::assert_matches!(wrong, Err(SignInError::WrongCurrent), "{wrong:?}");
+    std::assert_matches!(change(&caller, PASSWORD, "password1").await, Err(SignInError::Node(_)));
+    std::assert_matches!(change(&Caller::local(), PASSWORD, "another fine morning").await, Err(SignInError::Node(_)));
     assert!(is_in(node, &here) && is_in(node, &elsewhere), "nothing was changed");
     let made = node.access.users()[0].made.clone();
     let now = change(&caller, PASSWORD, "another fine morning").await.unwrap();
@@ -179,7 +179,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     .await;
     // The same count as that of the sign-in, and nobody else's.
     let there = node.access.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
-    assert!(matches!(there, Err(SignInError::TooMany { .. })));
+    std::assert_matches!(there, Err(SignInError::TooMany { .. }));
     assert!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.is_ok());
     let state = node.control.state();
     assert!(state.sections.session_audit.entries().any(|entry| entry.what.contains("failed to sign in as `ann`")));
@@ -195,7 +195,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     let code = node.access.claim_code().unwrap().unwrap().reveal().clone();
     assert_eq!(node.access.claim_code().unwrap().unwrap().reveal(), &code, "the same until it is used");
     let wrong = node.access.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await;
-    assert!(matches!(wrong, Err(SignInError::WrongCode)));
+    std::assert_matches!(wrong, Err(SignInError::WrongCode));
     let weak = node.access.claim(&code, "ann", secret("password1"), from("10.1.1.1")).await;
     assert!(matches!(weak, Err(SignInError::Node(_))) && node.access.is_unclaimed());
 
@@ -220,7 +220,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     // Also not when the first user is gone again.
     node.access.remove_user(&Caller::local(), &winners[0].user).await.unwrap();
     let late = node.access.claim(&code, "eve", secret(PASSWORD), from("10.1.2.1")).await;
-    assert!(matches!(late, Err(SignInError::WrongCode)));
+    std::assert_matches!(late, Err(SignInError::WrongCode));
     assert_ne!(node.access.claim_code().unwrap().unwrap().reveal(), &code);
     close(opened).await;
 }
@@ -260,18 +260,21 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
     assert!(node.access.make_link(&owner, "nobody", long).await.is_err());
     assert!(node.access.set_scopes(&owner, "dev", vec![Scope::Admin]).await.unwrap(), "a user without a password");
     for password in ["", "!", PASSWORD] {
-        assert!(matches!(
+        std::assert_matches!(
             node.access.sign_in("dev", secret(password), from("10.1.1.1")).await,
             Err(SignInError::Wrong)
-        ));
+        );
     }
     let link = node.access.make_link(&owner, "dev", long).await.unwrap();
     let session = node.access.use_link(link.code.reveal(), from("10.1.1.2")).await.unwrap();
     assert!(is_in(node, &session) && session.user == "dev");
     let again = node.access.use_link(link.code.reveal(), from("10.1.1.2")).await;
-    assert!(matches!(again, Err(SignInError::WrongCode)));
+    std::assert_matches!(again, Err(SignInError::WrongCode));
     let ended = node.access.make_link(&owner, "dev", at_once).await.unwrap();
-    assert!(matches!(node.access.use_link(ended.code.reveal(), from("10.1.1.2")).await, Err(SignInError::WrongCode)));
+    std::assert_matches!(
+        node.access.use_link(ended.code.reveal(), from("10.1.1.2")).await,
+        Err(SignInError::WrongCode)
+    );
     let orphan = node.access.make_link(&owner, "dev", long).await.unwrap();
     node.access.remove_user(&owner, "dev").await.unwrap();
     assert!(node.access.use_link(orphan.code.reveal(), from("10.1.1.3")).await.is_err());
@@ -323,7 +326,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     })
     .await;
     let there = node.access.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
-    assert!(matches!(there, Err(SignInError::TooMany { .. })));
+    std::assert_matches!(there, Err(SignInError::TooMany { .. }));
     // It gets in from anywhere else.
     assert!(is_in(node, &node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap()));
 
@@ -404,10 +407,10 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
     let of_another_bob = link().await;
     node.access.remove_user(&owner, "bob").await.unwrap();
     add(Scope::Admin).await;
-    assert!(matches!(node.access.use_link(of_another_bob.reveal(), None).await, Err(SignInError::WrongCode)));
+    std::assert_matches!(node.access.use_link(of_another_bob.reveal(), None).await, Err(SignInError::WrongCode));
     let before = link().await;
     node.access.set_password(&owner, "bob", secret("tall ships at dawn")).await.unwrap();
-    assert!(matches!(node.access.use_link(before.reveal(), None).await, Err(SignInError::WrongCode)));
+    std::assert_matches!(node.access.use_link(before.reveal(), None).await, Err(SignInError::WrongCode));
     assert!(node.access.use_link(link().await.reveal(), None).await.is_ok());
     assert!(node.access.set_password(&owner, "carl", secret("tall ships at dawn")).await.is_err());
     close(open).await;

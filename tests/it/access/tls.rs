@@ -12,7 +12,6 @@ use hyper::client::conn::http1;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use rcgen::{CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::version::{TLS12, TLS13};
@@ -103,7 +102,7 @@ async fn shake(
     version: &'static SupportedProtocolVersion,
     alpn: &[&str],
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let mut config = ClientConfig::builder_with_provider(ringfort_net::tls::provider())
         .with_protocol_versions(&[version])
         .unwrap()
         .with_root_certificates(roots)
@@ -133,7 +132,7 @@ async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refuse
         (&good_pair, 69, "broke the connection"),
     ] {
         let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(pair.1.as_bytes()).unwrap();
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let config = rustls::ServerConfig::builder_with_provider(ringfort_net::tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
@@ -180,7 +179,7 @@ impl Kept {
 
 #[tokio::test]
 async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() {
-    use ring::cipher_suite::{
+    use rustls::crypto::ring::cipher_suite::{
         TLS13_AES_128_GCM_SHA256 as AES_128, TLS13_AES_256_GCM_SHA384 as AES_256,
         TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
     };
@@ -191,7 +190,8 @@ async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() 
     for (cipher_suites, chosen) in
         [(vec![AES_256, CHACHA, AES_128], AES_128), (vec![CHACHA, AES_128], CHACHA), (vec![AES_256], AES_256)]
     {
-        let provider = rustls::crypto::CryptoProvider { cipher_suites, ..ring::default_provider() };
+        let provider =
+            rustls::crypto::CryptoProvider { cipher_suites, ..Arc::unwrap_or_clone(ringfort_net::tls::provider()) };
         let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[&TLS13]).unwrap();
         let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots(&ca)).with_no_client_auth()));
         let stream = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();

@@ -212,7 +212,7 @@ async fn is_put_out(evil: &Evil, nodes: &[Node], late: &IndexKey) {
     let ring = get(&nodes[0], "/v1/ring").await;
     for to in [1, 2] {
         let told = evil.ask(to, epoch(&ring, late), late, 9).await;
-        assert!(matches!(told, Err(CallError::NotSent(_))), "{told:?}");
+        std::assert_matches!(told, Err(CallError::NotSent(_)), "{told:?}");
     }
     assert_eq!(call(&nodes[0].owner(), "GET", "/v1/kv/b/late", &[], "").await.status, 404);
 }
@@ -327,7 +327,7 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     .await;
     // What is fenced takes no write that others would have to know of, whichever it is; the cluster goes on.
     let put = call(&fenced.owner(), "PUT", "/v1/kv/b/fenced", &[], "value").await;
-    assert!(matches!(put.status, 503 | 504), "{put:?}");
+    std::assert_matches!(put.status, 503 | 504, "{put:?}");
     for node in &nodes {
         assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/on", &[], "value").await.status, 200);
         assert_eq!(call(&node.owner(), "GET", "/v1/kv/b/fenced", &[], "").await.status, 404);

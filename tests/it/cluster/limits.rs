@@ -296,7 +296,7 @@ mod root {
         let devices = (0..4).map(|device| {
             let client = cluster.client(2);
             tokio::spawn(async move {
-                for value in 0_u64.. {
+                for value in 0..=u64::MAX {
                     let path = format!("/v1/kv/b/{device}");
                     let _late_or_refused =
                         client.send(hyper::Method::PUT, &path, &[], full_body(value.to_string())).await;

@@ -84,10 +84,8 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
     assert_eq!(said, once, "one line for down, one for up");
     let shown = command(cluster.dir.path(), &["timeline", "--since", "1h", "--url", &cluster.urls()[1]]);
     let shown = with_token(shown, cluster.token());
-    assert!(
-        shown.code == 0 && shown.out.contains("! quorum_at_risk") && shown.out.contains("because machine `n3`"),
-        "{shown:?}"
-    );
+    assert!(shown.code == 0 && shown.out.contains("! quorum_at_risk"), "{shown:?}");
+    assert!(shown.out.contains("because machine `n3`"), "{shown:?}");
     a_name_selects_a_machine(&cluster);
 }
 
@@ -136,7 +134,7 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
     let ann = Browser::signed_in(&nodes[2], "ann", &["support"]).await;
     let page = ann.page("/timeline?since=1h&node=3&kind=member_drained").await;
     assert!(page.contains("sends devices away: “a new fan") && page.contains("Because: <a href=\"#e"), "{page}");
-    assert!(page.contains("sse-connect=\"/live?view=timeline&") && !page.contains("member joined"), "{page}");
+    assert!(page.contains("data-stream=\"/live?view=timeline&") && !page.contains("member joined"), "{page}");
     assert!(page.contains("<option value=\"member_drained\" selected>"), "{page}");
     assert_eq!(ann.get("/timeline?kind=x").await.status, 400);
     for bad in ["kind=x", "limit=0", "limit=501", "since=yesterday", "nod=1"] {

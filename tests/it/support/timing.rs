@@ -82,7 +82,6 @@ pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-#[expect(clippy::print_stdout, reason = "a timed run shows its figures")]
 pub fn assert_within(seconds: u64, took: Duration, what: &str) {
     println!("{what} took {took:.2?}");
     assert_speed(took.as_secs() < seconds, what);

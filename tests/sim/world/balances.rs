@@ -61,7 +61,7 @@ impl World {
 
     fn send_request(&mut self, client: usize, mut request: Request) {
         // Where tombstones go, names are forgotten within a second.
-        let name = Some(request.op).filter(|_| !self.io.tombstones);
+        let name = (!self.io.tombstones).then_some(request.op);
         let operation = request.amount.map_or(Operation::Read, |amount| {
             let patch =
                 Patch::of_operations(json!({ "balance": { "add": amount, "least": 0 } }).to_string().as_bytes());

@@ -137,7 +137,7 @@ impl TestEnvironment {
     /// milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
         let add = |ahead: u64| ahead.checked_add(seconds).filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX);
-        let before = self.ahead_seconds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let before = self.ahead_seconds.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let ahead = before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
 
         let now_ms = WallTime::now().as_millis() + ahead * 1000;

@@ -96,7 +96,7 @@ fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_
     assert_eq!((read.last, &read.membership, &read.state), (Some(ID), &membership, &state()));
     assert_eq!(read.state.access_audit.head().seq, 1);
     let tomorrow = codec::seal(snapshot::VERSION + 1, b"control snapshot", &(Some(ID), membership, state()));
-    assert!(matches!(snapshot::decode(&tomorrow).err(), Some(DecodeError::Version { .. })));
+    std::assert_matches!(snapshot::decode(&tomorrow).err(), Some(DecodeError::Version { .. }));
     let mut flipped = bytes;
     flipped[20] ^= 1;
     assert_eq!(snapshot::decode(&flipped).err(), Some(DecodeError::Checksum));
@@ -159,7 +159,7 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     assert!(unable(&ask(piece(Some(ID), u64::MAX)).await));
     assert_eq!((group.status().term, group.status().last), before);
     let proposed = ask(Request::Propose(Blob(Command::Note.to_bytes().into()))).await;
-    assert!(matches!(proposed, Response::Proposed(Proposed::Done { applied: Applied::Noted, .. })), "{proposed:?}");
+    std::assert_matches!(proposed, Response::Proposed(Proposed::Done { applied: Applied::Noted, .. }), "{proposed:?}");
     group.close();
 }
 

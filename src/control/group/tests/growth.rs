@@ -198,7 +198,7 @@ async fn a_node_speaks_for_itself_only() {
     // Of itself it may, an admin may through any node, and what is no word of a node may come from anywhere.
     for (command, from) in [(&report, me), (&announce, me), (&ordered(&lost), NodeId(2)), (&put("b"), NodeId(2))] {
         let answer = give(command, from).await;
-        assert!(matches!(answer, Response::Proposed(Proposed::Done { .. })), "{command:?}: {answer:?}");
+        std::assert_matches!(answer, Response::Proposed(Proposed::Done { .. }), "{command:?}: {answer:?}");
     }
     assert_eq!(leader.state().member(me).unwrap().release, "9.9.9");
     cluster.close();

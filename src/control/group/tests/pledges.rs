@@ -46,7 +46,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     let term = cluster.node(from).status().term;
     let ballot = Ballot { term: term + 5, node: from, committed: false };
     let vote = || Request::Vote { ballot, last: cluster.node(from).0.last() };
-    assert!(matches!(ask(&group, from, vote()).await, Response::Unable(_)));
+    std::assert_matches!(ask(&group, from, vote()).await, Response::Unable(_));
     assert_eq!(
         ask(&group, from, Request::HearLeader { last: cluster.node(from).0.last() }).await,
         Response::HearNone(false)
@@ -55,7 +55,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         let ballot = Ballot { term, node: from, committed: true };
         Request::Append { ballot, before: None, lines: Vec::new(), committed: None }
     };
-    assert!(matches!(ask(&group, from, append(term)).await, Response::Unable(_)));
+    std::assert_matches!(ask(&group, from, append(term)).await, Response::Unable(_));
     let floor = loop {
         if let Some(floor) = group.floor(WITHIN).await {
             break floor;

@@ -3,7 +3,7 @@
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{OwnerAnswer, Run};
 use crate::Keys;
@@ -21,7 +21,7 @@ use ringfort_runtime::worker;
 const MESSAGE_KEYS_MAX: usize = 64;
 
 /// Answers with the index of their read. A lone read needs no allocation.
-type Answers = SmallVec<[(usize, OwnerAnswer); 1]>;
+type Answers = SmallVec<(usize, OwnerAnswer), 1>;
 
 struct Batch {
     kv: Keys,
@@ -35,7 +35,7 @@ struct Message {
     to: NodeId,
     keys: Vec<(WireKey, u64)>,
     /// The index of each key's read.
-    reads: SmallVec<[usize; 8]>,
+    reads: SmallVec<usize, 8>,
 }
 
 pub(super) fn join(kv: &Keys, run: Box<Run>) {
@@ -87,7 +87,7 @@ impl Batch {
             return;
         }
         for wait in run.waits.drain(..) {
-            self.waits.push(Box::pin(wait.map(move |answer| smallvec![(at, answer)])));
+            self.waits.push(Box::pin(wait.map(move |answer| SmallVec::from([(at, answer)]))));
         }
         for to in std::mem::take(&mut run.wants_digests) {
             let message = match self.unsent.iter_mut().rfind(|message| message.to == to && message.keys.len() < room) {

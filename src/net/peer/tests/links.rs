@@ -83,7 +83,7 @@ async fn a_forgotten_node_is_cut_off_and_refused() {
     one.asked(1).await;
     let asked = one.peers.call(two.id, Lane::Control, b"wait", TIMEOUT);
     one.peers.forget(two.id);
-    assert!(matches!(asked.await, Err(CallError::Lost | CallError::NotSent(NotSent::Closed))));
+    std::assert_matches!(asked.await, Err(CallError::Lost | CallError::NotSent(NotSent::Closed)));
     assert_eq!(one.peers.send(two.id, Lane::Gossip, b""), Err(NotSent::Unknown));
     assert!(one.peers.links().is_empty() && one.peers.known().is_empty());
     assert_eq!(pending.await, Err(CallError::Lost));

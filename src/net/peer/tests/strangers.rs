@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
@@ -64,12 +63,12 @@ impl ServerCertVerifier for Believes {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        crate::tls::provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
 fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(crate::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Believes));
     let mut config = match identity {
@@ -432,14 +431,14 @@ async fn a_guest_asks_one_question() {
     assert!(guest::identify(&place, Authority::new().sha256(), TIMEOUT).await.is_err());
     // If the authority is not the invite's, the request is not sent.
     let strange = guest::ask(&place, Authority::new().sha256(), b"n4", TIMEOUT).await;
-    assert!(matches!(strange, Err(AskError::Unreachable { .. })), "{strange:?}");
+    std::assert_matches!(strange, Err(AskError::Unreachable { .. }), "{strange:?}");
     let words = [hello(Purpose::Join), frame(Kind::Question, b"n5"), frame(Kind::Question, b"n6")].concat();
     let said = frames(&say(&one, None, &words).await);
     let bodies: Vec<&[u8]> = said[1..].iter().map(|frame| frame.body.as_slice()).collect();
     assert_eq!(bodies, [b"welcome n5"]);
     unharmed(&one, &two, Count::GuestAnswered, 2).await;
     let long = guest::ask(&place, authority.sha256(), &vec![0; GUEST_FRAME_BYTES_MAX], TIMEOUT).await;
-    assert!(matches!(long, Err(AskError::Unreachable { .. })), "{long:?}");
+    std::assert_matches!(long, Err(AskError::Unreachable { .. }), "{long:?}");
     unharmed(&one, &two, Count::FrameTooLong, 1).await;
 }
 
@@ -455,7 +454,7 @@ async fn only_so_many_guests_are_answered_at_once() {
     let guests = futures_util::future::join_all((0..GUESTS_MAX).map(|_| ask(b"wait")));
     let late = async {
         one.asked(GUESTS_MAX).await;
-        assert!(matches!(ask(b"late").await, Err(AskError::Busy { .. })));
+        std::assert_matches!(ask(b"late").await, Err(AskError::Busy { .. }));
         unharmed(&one, &two, Count::GuestBusy, 1).await;
         one.inbox.let_go.add_permits(GUESTS_MAX);
     };

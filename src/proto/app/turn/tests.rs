@@ -44,7 +44,7 @@ fn the_stored_bytes_stay_as_they_are() {
 fn a_foreign_value_or_a_later_format_is_never_overwritten() {
     for value in ["", "{}", "[null,[],1,1]", r#"{"format":1,"more":1}"#, r#"{"format":2,"state":1}"#] {
         let mut stored = Some(value.into());
-        assert!(matches!(turn(&mut stored, call(Some(1)), Ok(Change::default()), 0), (false, Some(_))), "{value}");
+        std::assert_matches!(turn(&mut stored, call(Some(1)), Ok(Change::default()), 0), (false, Some(_)), "{value}");
         assert_eq!(stored, Some(value.into()));
     }
 }
@@ -107,17 +107,17 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
         let job = job.map(|key| RunningJob { queue: None, id: JobId { job: Tag(1), key: key.to_owned() } });
         let mut turn = Turn::new(call(None), 1).with_calling_job(job);
         turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
-        assert!(matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. }));
+        std::assert_matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. });
 
         turn.on_method_result(Ok(enqueueing(group, "new")), 0);
         assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
         turn.take_response().and_then(Result::err)
     };
     assert_eq!([refusal(1, "other", None), refusal(1, "full", Some("full"))], [None, None]);
-    assert!(matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_))));
+    std::assert_matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_)));
     assert_eq!([refusal(1, "full", Some("other")), refusal(300 << 10, "full", Some("full"))], [None, None]);
-    assert!(matches!(refusal(300 << 10, "full", Some("other")), Some(Refusal::Undelivered(_))));
-    assert!(matches!(refusal(600 << 10, "full", Some("full")), Some(Refusal::Threw(_))));
+    std::assert_matches!(refusal(300 << 10, "full", Some("other")), Some(Refusal::Undelivered(_)));
+    std::assert_matches!(refusal(600 << 10, "full", Some("full")), Some(Refusal::Threw(_)));
 }
 
 #[test]
@@ -156,17 +156,17 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
     let row = |etag: &str| Some((&br#"{"format":1,"state":1}"#[..], etag.to_owned()));
     let after_an_error = || {
         let mut turn = Turn::new(call(None), 1);
-        assert!(matches!(turn.start_from_local_row(row("local"), 0), Step::Run { .. }));
-        assert!(matches!(turn.on_method_result(Err("empty".into()), 0), Step::Confirm));
+        std::assert_matches!(turn.start_from_local_row(row("local"), 0), Step::Run { .. });
+        std::assert_matches!(turn.on_method_result(Err("empty".into()), 0), Step::Confirm);
         assert!(turn.take_response().is_none());
         turn
     };
 
     let mut current = after_an_error();
-    assert!(matches!(current.on_read(row("local"), 0), Step::End));
+    std::assert_matches!(current.on_read(row("local"), 0), Step::End);
     assert_eq!(current.take_response().unwrap().err(), Some(Refusal::Threw("empty".into())));
 
     let mut stale = after_an_error();
-    assert!(matches!(stale.on_read(row("newer"), 0), Step::Run { .. }));
+    std::assert_matches!(stale.on_read(row("newer"), 0), Step::Run { .. });
     assert!(stale.take_response().is_none());
 }

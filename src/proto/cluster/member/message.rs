@@ -172,10 +172,7 @@ pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
 pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION];
     bytes.extend_from_slice(&cluster.0.to_le_bytes());
-    let mut bytes = postcard::to_extend(record, bytes).unwrap_or_else(|error| {
-        // Only a type that postcard cannot represent fails here, and any test would find that bug.
-        unreachable!("a record must be representable: {error}")
-    });
+    ringfort_base::codec::append(&mut bytes, record);
     bytes.extend_from_slice(packet);
     bytes
 }

@@ -116,14 +116,14 @@ pub(super) fn counted(list: &List, part: Part, live: &BTreeSet<NodeId>, numbers:
 /// Assumes that the largest zones fail first. A node with an unknown zone counts as its own zone.
 fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> {
     // Each status runs this for every partition, so it does not allocate.
-    let mut zones = SmallVec::<[_; 8]>::new();
+    let mut zones = SmallVec::<_, 8>::new();
     for node in owners {
         let zone = layout.nodes.get(node).map(|candidate| &candidate.zone).or_else(|| layout.leaving.get(node));
         zones.push(zone.ok_or(node));
     }
     zones.sort_unstable();
 
-    let mut sizes: SmallVec<[_; 8]> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
+    let mut sizes: SmallVec<_, 8> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
     let mut spare = owners.len().checked_sub(need)?;
     let fits = |size: &usize| match spare.checked_sub(*size) {

@@ -60,7 +60,7 @@ fn the_level_waits_until_the_way_back_is_closed() {
 fn a_rollback_that_has_restarted_nobody_yet_holds_the_level_down() {
     let mut state = updated();
     state.apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 })).unwrap();
-    assert!(matches!(raise(&mut state), Err(Refused::Level(_))));
+    std::assert_matches!(raise(&mut state), Err(Refused::Level(_)));
     assert_eq!(state.agreed_release(), "0.5.0");
 }
 
@@ -85,7 +85,7 @@ fn an_older_program_cannot_join_and_its_invite_stays_good() {
 #[test]
 fn a_command_above_the_level_is_refused() {
     let mut state = begun();
-    assert!(matches!(state.check_level(Level::FOUR), Err(Refused::Level(_))));
+    std::assert_matches!(state.check_level(Level::FOUR), Err(Refused::Level(_)));
     raise(&mut state).unwrap();
     assert_eq!(state.check_level(Level::FOUR), Ok(()));
 }
@@ -95,9 +95,8 @@ fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
     let mut state = updated();
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     raise(&mut state).unwrap();
-    let bytes = postcard::to_stdvec(&state).unwrap();
-    let head =
-        postcard::to_stdvec(&State { update: Default::default(), sections: Default::default(), ..state }).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
+    let head = postcard::to_vec(&State { update: Default::default(), sections: Default::default(), ..state }).unwrap();
     let reads = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
     // It may end after the head, the update, the tasks and the sections.
     assert_eq!((head.len()..=bytes.len()).filter(|end| reads(&bytes[..*end])).count(), 4);
@@ -120,7 +119,7 @@ fn prefix_buckets_and_staged_restores_have_these_bytes() {
     for (command, golden) in
         [(Command::Schema(put), "1d03016201030202000100"), (update, "26016d0001016200016d00010162010174")]
     {
-        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), golden);
+        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
     }
 }
 
@@ -138,12 +137,12 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
         Command::RestoreUserId { name: "u".to_owned(), made_ms: 7 },
     ];
     let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9, 41, 1, b'u', 7];
-    assert_eq!(postcard::to_stdvec(&commands).unwrap(), expected);
+    assert_eq!(postcard::to_vec(&commands).unwrap(), expected);
 
     let mut state = State::default();
     state.sections.app_secrets.insert("a".to_owned(), secret());
     state.sections.user_groups.insert("u".to_owned(), ["g".to_owned()].into());
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert!(bytes.ends_with(&[22, 5, 1, 1, b'a', 1, b's', 23, 6, 1, 1, b'u', 1, 1, b'g']), "{bytes:?}");
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
@@ -170,13 +169,13 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
         ),
     ] {
         assert_eq!(command.level(), Level::FOUR);
-        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), golden);
+        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
     }
 
     let mut state = State::default();
     state.sections.restored_copy = Some(copy);
     state.sections.app_buckets.insert([7; 32], buckets);
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert!(codec::hex(&bytes).ends_with(&format!("1904016301741a2701{package}010162010162")));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
@@ -194,7 +193,7 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     let put = SourceCommand::put("s".to_owned(), Put { definition, task, secret: None, paused: false, at_ms: 1 });
     let commands = [Command::Source(put), Command::Site(FollowClock { offset_ms: -3 })];
     assert!(commands.iter().all(|command| command.level() == Level::FOUR));
-    let stored = postcard::to_stdvec(&commands).unwrap();
+    let stored = postcard::to_vec(&commands).unwrap();
 
     let mut state = begun();
     state.sections.format = Level::FOUR.format();
@@ -204,7 +203,7 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     state.sections.rolled_back_package = Some([7; 32]);
     let by = Attribution { name: "u".to_owned(), via: Via::Session, from: None, at_ms: 1 };
     state.sections.session_audit.push(by, "signs in".to_owned(), None, Outcome::Made);
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 
     assert_eq!(

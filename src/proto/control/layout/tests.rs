@@ -259,7 +259,7 @@ fn whose_place_was_given_up_before_another_came_leaves_it_to_the_others() {
     finish(&mut state);
     assert_eq!(owners(&state), [1, 3, new.0].into());
     let unknown = Change::Invite { hash: [8; 32], made_ms: 0, expires_ms: 100, replaces: Some(old) };
-    assert!(matches!(change(&mut state, unknown), Err(Refused::NotFound { .. })));
+    std::assert_matches!(change(&mut state, unknown), Err(Refused::NotFound { .. }));
 }
 
 #[test]
@@ -302,7 +302,7 @@ fn a_drain_is_noted_with_its_reason_and_ends() {
     assert_eq!(change(&mut state, drain("a new disk")), Ok(Applied::Unchanged));
     assert_eq!(state.members[&node].drain.as_ref().map(|drain| drain.reason.as_str()), Some("a new disk"));
     for bad in ["a\nb", &"x".repeat(201)] {
-        assert!(matches!(change(&mut state, drain(bad)), Err(Refused::BadName(_))));
+        std::assert_matches!(change(&mut state, drain(bad)), Err(Refused::BadName(_)));
     }
     assert_eq!(change(&mut state, Change::Drain { node, drain: None }), Ok(Applied::Changed));
     assert_eq!((state.members[&node].drain.clone(), owners(&state).len()), (None, 3));
@@ -349,7 +349,7 @@ fn the_lists_that_a_log_leads_to_are_the_same_for_ever() {
     change(&mut state, gone(Part::Leave { node: NodeId(3) })).unwrap();
     finish(&mut state);
     let lists: Vec<&Vec<NodeId>> = state.layout.assignments().map(|(_, assignment)| &assignment.now.owners).collect();
-    let digest = checksum::sha256_u64(&[&postcard::to_stdvec(&lists).unwrap()]);
+    let digest = checksum::sha256_u64(&[&postcard::to_vec(&lists).unwrap()]);
     assert_eq!(format!("{digest:016x}"), "c2db87c4b66b2204");
 }
 
@@ -431,7 +431,7 @@ impl World {
                 return self.apply(Command::PutBucket { name: format!("b{}", a % 3), definition });
             }
             17 => {
-                let bytes = postcard::to_stdvec(&self.state).unwrap();
+                let bytes = postcard::to_vec(&self.state).unwrap();
                 self.twin = postcard::from_bytes(&bytes).unwrap();
                 return;
             }

@@ -148,20 +148,20 @@ fn what_a_node_says_of_itself_is_checked() {
     let announce = |node, announcement: Announcement| Change::Announce { node: NodeId(node), announcement };
     assert_eq!(change(&mut state, announce(2, said.clone())), Ok(Applied::Changed));
     assert_eq!(change(&mut state, announce(2, said.clone())), Ok(Applied::Unchanged));
-    assert!(matches!(change(&mut state, announce(1, said.clone())), Err(Refused::Taken { .. })));
-    assert!(matches!(change(&mut state, announce(7, said)), Err(Refused::Taken { .. } | Refused::NotFound { .. })));
+    std::assert_matches!(change(&mut state, announce(1, said.clone())), Err(Refused::Taken { .. }));
+    std::assert_matches!(change(&mut state, announce(7, said)), Err(Refused::Taken { .. } | Refused::NotFound { .. }));
 }
 
 #[test]
 fn invites_are_few_short_and_forgotten() {
     let mut state = begun();
     let forever = Change::Invite { hash: [0; 32], made_ms: 0, expires_ms: u64::MAX, replaces: None };
-    assert!(matches!(change(&mut state, forever), Err(Refused::OutOfRange(_))));
+    std::assert_matches!(change(&mut state, forever), Err(Refused::OutOfRange(_)));
     for secret in 1..=u8::try_from(INVITES_MAX).unwrap() {
         invite(&mut state, secret, 0).unwrap();
     }
-    assert!(matches!(invite(&mut state, 100, 99), Err(Refused::Full { .. })));
-    assert!(matches!(invite(&mut state, 1, 50), Err(Refused::Taken { .. })));
+    std::assert_matches!(invite(&mut state, 100, 99), Err(Refused::Full { .. }));
+    std::assert_matches!(invite(&mut state, 1, 50), Err(Refused::Taken { .. }));
     assert!(invite(&mut state, 100, 100).is_ok());
     assert_eq!(state.invites.len(), 1, "the others have expired");
 }

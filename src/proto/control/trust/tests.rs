@@ -92,7 +92,7 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
     let mut open: Vec<(State, Files)> = vec![(three(3), [(0, None); 3])];
     let mut seen = BTreeSet::new();
     while let Some((state, files)) = open.pop() {
-        if !seen.insert((postcard::to_stdvec(&state.sections.trust).unwrap(), files)) {
+        if !seen.insert((postcard::to_vec(&state.sections.trust).unwrap(), files)) {
             continue;
         }
         assert!(
@@ -124,7 +124,7 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
 
 #[test]
 fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
-    let hex = |command: &Command| codec::hex(&postcard::to_stdvec(command).unwrap());
+    let hex = |command: &Command| codec::hex(&postcard::to_vec(command).unwrap());
     let sha = "07".repeat(32);
     let begin = Command::Trust(TrustCommand::Begin { authority: [7; 32], step: Step::Prepare });
     let done = Command::Trust(TrustCommand::Done { node: NodeId(2), authority: [7; 32], step: Step::Prepare });
@@ -132,7 +132,7 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
         [&pin(1), &begin, &done].map(hex),
         ["2400010101".to_owned(), format!("2401{sha}00"), format!("240202{sha}00")]
     );
-    assert_eq!(postcard::to_stdvec(&Step::ALL).unwrap(), [0, 1, 2, 3]);
+    assert_eq!(postcard::to_vec(&Step::ALL).unwrap(), [0, 1, 2, 3]);
     let secret = Secret::new("a".to_owned());
     let put = SinkCommand::PutAuthorized {
         name: "s".to_owned(),
@@ -147,7 +147,7 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
     state.apply(begin).unwrap();
     state.apply(done).unwrap();
     state.sections.sink_authorizations.insert("s".to_owned(), secret);
-    let bytes = postcard::to_stdvec(&state).unwrap();
+    let bytes = postcard::to_vec(&state).unwrap();
     assert!(codec::hex(&bytes).ends_with(&format!("11050101730161122f030101010201020301030101{sha}000102")));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }

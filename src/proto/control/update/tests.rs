@@ -196,10 +196,10 @@ fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_upd
 #[test]
 fn a_state_without_updates_is_stored_as_before_there_were_any() {
     let mut state = begun();
-    let before = postcard::to_stdvec(&state).unwrap();
+    let before = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&before).unwrap(), state);
     state.update = Update { newest: "1.3.0".to_owned(), rollout: None };
-    let with = postcard::to_stdvec(&state).unwrap();
+    let with = postcard::to_vec(&state).unwrap();
     assert_eq!(with.get(..before.len()), Some(&before[..]));
     assert_eq!(postcard::from_bytes::<State>(&with).unwrap(), state);
 }

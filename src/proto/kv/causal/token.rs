@@ -28,7 +28,7 @@ const NOTHING_READ: &str = "none";
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
     bytes.push(VERSION);
-    let mut bytes = postcard::to_io(context, bytes).unwrap_or_default();
+    codec::append(&mut bytes, context);
     let mac = secret.reveal().mac_16(&[key.as_bytes(), &bytes]);
     bytes.extend_from_slice(&mac);
     codec::base64url(&bytes)

@@ -333,7 +333,7 @@ fn a_note_is_stored_in_these_bytes_and_an_older_site_gets_none() {
     let mut plain = Owner::new(1);
     plain.patch(json!({ "n": { "add": 5 } }));
     assert_eq!(
-        codec::hex(&postcard::to_stdvec(&noted.object).unwrap()),
+        codec::hex(&postcard::to_vec(&noted.object).unwrap()),
         "0101feffffffffffffffff010100020083bc80cfe88192df7fe2eeb392f484d0a0ce0180808080b89a95c9010000106170706c696361\
          74696f6e2f6a736f6e077b226e223a357d01feffffffffffffffff010180808080b89a95c901010000004d010200000001016e028080\
          8080b89a95c90101feffffffffffffffff010103010a80808080b89a95c90101feffffffffffffffff010105d4dd908487cbfe941e01\
@@ -349,7 +349,7 @@ fn stored_bytes_are_the_same_as_ever() {
     owner
         .patch(json!({ "n": { "remove": true }, "in": { "n": { "add": -2 } }, "tags": { "put": [2], "remove": [1] } }));
     assert_eq!(
-        codec::hex(&postcard::to_stdvec(&owner.object).unwrap()),
+        codec::hex(&postcard::to_vec(&owner.object).unwrap()),
         "0101feffffffffffffffff0102000200b1c1a3f3b3be9984af01ecefa086f2dce1911f81808080b89a95c9010000106170706c696361\
          74696f6e2f6a736f6e1a7b22696e223a7b226e223a2d327d2c2274616773223a5b325d7d01feffffffffffffffff010281808080b89a\
          95c90101000000b60101050000000102696e0002016e0181808080b89a95c90101feffffffffffffffff010203020301016e01818080\

@@ -246,6 +246,6 @@ pub(crate) fn digest_of(action: &Action) -> u64 {
             checksum::sha256_u64(&[b"put", &ttl, &len, content_type.as_bytes(), &body.0])
         }
         Action::Delete => checksum::sha256_u64(&[b"delete"]),
-        Action::Patch(patch) => checksum::sha256_u64(&[b"patch", &postcard::to_stdvec(patch).unwrap_or_default()]),
+        Action::Patch(patch) => checksum::sha256_u64(&[b"patch", &postcard::to_vec(patch).unwrap_or_default()]),
     }
 }

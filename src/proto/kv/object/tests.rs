@@ -78,7 +78,7 @@ fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
         object = applied(Some(&object), &update, mint(1, counter)).0;
     }
     assert_eq!(object.ops.len(), 1);
-    assert!(matches!(apply(Some(&object), &forwarded, mint(1, 100)), Outcome::Duplicate { .. }));
+    std::assert_matches!(apply(Some(&object), &forwarded, mint(1, 100)), Outcome::Duplicate { .. });
     let other = put(Kind::Lww, "other", 100);
     for mut kept in [Update { keyed: true, ..other.clone() }, Update { action: Action::Delete, ..other }] {
         kept.never_repeats();
@@ -145,7 +145,7 @@ fn an_lww_write_is_minted_again_also_where_another_has_replaced_it() {
     let (again, context, stamp) = remint(&two, &first, above, mint(1, 2));
     assert_eq!(texts(&again), ["a"]);
     assert!(stamp > above && context.covers(two.siblings[0].dot));
-    assert!(matches!(apply(Some(&again), &first, mint(1, 3)), Outcome::Duplicate { stamp: then, .. } if then == stamp));
+    std::assert_matches!(apply(Some(&again), &first, mint(1, 3)), Outcome::Duplicate { stamp: then, .. } if then == stamp);
 }
 
 #[test]
@@ -162,15 +162,15 @@ fn an_expired_value_is_not_there() {
     let early = NewVersion { now_ms: 1040, ..mint(1, 2) };
     assert_eq!(apply(Some(&object), &absent, early), Outcome::Refused(Refusal::ConditionFailed));
     let late = NewVersion { now_ms: 1051, ..mint(1, 2) };
-    assert!(matches!(apply(Some(&object), &absent, late), Outcome::Applied { .. }));
+    std::assert_matches!(apply(Some(&object), &absent, late), Outcome::Applied { .. });
 }
 
 #[test]
 fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
     let (one, _) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
     let when = |etag: String| Update { condition: Condition::Matches(vec![etag]), ..put(Kind::Siblings, "b", 2) };
-    assert!(matches!(apply(Some(&one), &when(one.etag(1)), mint(1, 2)), Outcome::Applied { .. }));
-    assert!(matches!(apply(Some(&one), &when("*".into()), mint(1, 2)), Outcome::Applied { .. }));
+    std::assert_matches!(apply(Some(&one), &when(one.etag(1)), mint(1, 2)), Outcome::Applied { .. });
+    std::assert_matches!(apply(Some(&one), &when("*".into()), mint(1, 2)), Outcome::Applied { .. });
     assert_eq!(apply(None, &when("*".into()), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
     assert_eq!(apply(Some(&one), &when("\"x\"".into()), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
     assert_eq!(apply(None, &when(one.etag(1)), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
@@ -186,11 +186,11 @@ fn an_operation_is_applied_once_and_answers_twice_the_same() {
     let over = Update { basis: Basis::Current, ..put(Kind::Siblings, "b", 2) };
     let (two, _) = applied(Some(&one), &over, mint(1, 2));
     let again = apply(Some(&two), &keyed, mint(1, 3));
-    assert!(matches!(again, Outcome::Duplicate { context: ref then, .. } if *then == context), "{again:?}");
+    std::assert_matches!(again, Outcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
     let other = Update { keyed: true, ..put(Kind::Siblings, "c", 1) };
     assert_eq!(apply(Some(&two), &other, mint(1, 3)), Outcome::Refused(Refusal::OpReused));
     let later = NewVersion { memory: Memory { now_ms: 1_000_000, ..MEMORY }, ..mint(1, 3) };
-    assert!(matches!(apply(Some(&two), &other, later), Outcome::Applied { .. }), "forgotten after its time");
+    std::assert_matches!(apply(Some(&two), &other, later), Outcome::Applied { .. }, "forgotten after its time");
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
             assert!(coordinator.ops.len() <= KEYED_OPS_MAX && replica.ops.len() <= KEYED_OPS_MERGED_MAX);
             for holder in [&coordinator, &replica] {
                 let retry = keyed_at(holder, kind, number.saturating_sub(retry_after).max(1), now_ms);
-                assert!(matches!(retry, Outcome::Duplicate { .. }), "at write {number}");
+                std::assert_matches!(retry, Outcome::Duplicate { .. }, "at write {number}");
             }
         }
     }
@@ -244,8 +244,8 @@ fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
         stored = object;
     }
     assert_eq!(keyed_at(&stored, Kind::Lww, 65, 30_001), Outcome::Refused(Refusal::TooManyOps));
-    assert!(matches!(keyed_at(&stored, Kind::Lww, 1, 30_001), Outcome::Duplicate { .. }));
-    assert!(matches!(keyed_at(&stored, Kind::Lww, 65, 30_002), Outcome::Applied { .. }));
+    std::assert_matches!(keyed_at(&stored, Kind::Lww, 1, 30_001), Outcome::Duplicate { .. });
+    std::assert_matches!(keyed_at(&stored, Kind::Lww, 65, 30_002), Outcome::Applied { .. });
 }
 
 #[test]
@@ -257,13 +257,13 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     }
     // Long after their time by the clock of the new life, which may be another one.
     let begun = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: true }, ..mint(1, 65) };
-    assert!(matches!(apply(Some(&object), &keyed(7), begun), Outcome::Duplicate { .. }));
-    assert!(matches!(apply(Some(&object), &keyed(99), begun), Outcome::Applied { .. }));
+    std::assert_matches!(apply(Some(&object), &keyed(7), begun), Outcome::Duplicate { .. });
+    std::assert_matches!(apply(Some(&object), &keyed(99), begun), Outcome::Applied { .. });
     let later = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: false }, ..mint(1, 65) };
-    assert!(matches!(apply(Some(&object), &keyed(7), later), Outcome::Applied { .. }));
+    std::assert_matches!(apply(Some(&object), &keyed(7), later), Outcome::Applied { .. });
     // Noted while the clock was far ahead: nothing is remembered for so long.
     let behind = NewVersion { memory: Memory { now_ms: 5, just_begun: false }, ..mint(1, 65) };
-    assert!(matches!(apply(Some(&object), &keyed(99), behind), Outcome::Applied { .. }));
+    std::assert_matches!(apply(Some(&object), &keyed(99), behind), Outcome::Applied { .. });
 }
 
 #[test]

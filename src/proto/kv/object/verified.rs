@@ -13,7 +13,7 @@ use ringfort_base::codec::{self, Blob, DecodeError};
 struct ObjectRef<'b> {
     context: Context,
     #[serde(borrow)]
-    siblings: SmallVec<[SiblingRef<'b>; 1]>,
+    siblings: SmallVec<SiblingRef<'b>, 1>,
     ops: Vec<SeenOp>,
 }
 

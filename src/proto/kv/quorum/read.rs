@@ -136,7 +136,7 @@ impl Read {
     /// that settles a value: the smaller of R and W.
     #[must_use]
     pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, fanout: Fanout, now_ms: u64, deadline_ms: u64) -> Self {
-        let mut all = Owners::from_slice(&read.owners);
+        let mut all = Owners::from(read.owners.as_slice());
         for owner in owners_of(&settle) {
             if !all.contains(&owner) {
                 all.push(owner);

@@ -203,7 +203,7 @@ fn a_row_tells_as_much_as_was_asked_for_and_its_weight_is_enough() {
     let brief = Entry::brief(place("k"), object, Kind::Siblings);
     assert_eq!(brief.live(NOW).map(|(size, _)| size), Some(40 * 300));
     for (entry, depth) in [(brief, Depth::Brief), (whole, Depth::Whole)] {
-        let bytes = postcard::to_stdvec(&Row::of(&entry, depth)).unwrap();
+        let bytes = postcard::to_vec(&Row::of(&entry, depth)).unwrap();
         assert!(entry.weight() >= bytes.len(), "{depth:?}: {} for {}", entry.weight(), bytes.len());
     }
 }

@@ -469,7 +469,7 @@ mod tests {
         let [Effect::Chosen(_), Effect::End('a', loser), Effect::End('b', winner)] = &ends[..] else {
             panic!("{ends:?}")
         };
-        assert!(matches!(loser, End::Done(Outcome::Refused(Refusal::ConditionFailed, _))), "{loser:?}");
-        assert!(matches!(winner, End::Done(Outcome::Written { .. })), "{winner:?}");
+        std::assert_matches!(loser, End::Done(Outcome::Refused(Refusal::ConditionFailed, _)), "{loser:?}");
+        std::assert_matches!(winner, End::Done(Outcome::Written { .. }), "{winner:?}");
     }
 }

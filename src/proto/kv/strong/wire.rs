@@ -89,7 +89,7 @@ mod tests {
         }
         let stored = cell.into_object().siblings.split_off(2);
         assert_eq!(
-            stored.iter().map(|it| codec::hex(&postcard::to_stdvec(it).unwrap())).collect::<Vec<_>>(),
+            stored.iter().map(|it| codec::hex(&postcard::to_vec(it).unwrap())).collect::<Vec<_>>(),
             ["000003090000000162", "00000109010000000161", "00000209010001", "00000309010001"]
         );
     }
@@ -129,7 +129,7 @@ mod tests {
         let decided = Decided { end: End::Done(outcome), accepted_by: vec![NodeId(1)], was_crowded: true };
         let questions = steps.map(|step| Question { key: WireKey::from(&key), epoch: 1, floor: 2, step });
         assert_eq!(
-            codec::hex(&postcard::to_stdvec(&(questions, answers, request, decided)).unwrap()),
+            codec::hex(&postcard::to_vec(&(questions, answers, request, decided)).unwrap()),
             "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"
         );
     }

@@ -131,7 +131,7 @@ fn a_release_gives_the_try_back_once() {
     at(&mut row, 2, &TAKE);
     let release = Step::Report { job: Tag(1), take: Tag(2), report: Report::Release };
     assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Nothing]);
-    assert!(matches!(at(&mut row, 2000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. })));
+    std::assert_matches!(at(&mut row, 2000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. }));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
     assert!(!advanced.undo_take(&undo));
 
     assert!(row.undo_take(&undo) && !row.undo_take(&undo));
-    assert!(matches!(at(&mut row, 9000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. })));
+    std::assert_matches!(at(&mut row, 9000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. }));
 }
 
 #[test]
@@ -197,10 +197,10 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
     let mut row = Row::default();
     at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
     for now_ms in [1000, 2000] {
-        assert!(matches!(
+        std::assert_matches!(
             at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }),
             Reply::Taken(LeasedJob { nth_try: 1, .. })
-        ));
+        );
     }
 
     let charge = Step::Report { job: Tag(1), take: Tag(2000), report: Report::Charge { error: String::new() } };
@@ -253,7 +253,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
         at(&mut row, YEAR, &Step::Order(JobCommand::Retry, TargetJobs::All)),
         Reply::Ordered { jobs: 1, left: 0 }
     );
-    assert!(matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress));
+    std::assert_matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_group_goes_behind_the_others_after_each_job() {
     at(&mut row, 60, &Step::Report { job, take, report: Report::Done });
 
     assert_eq!(row.ready, Some(60));
-    assert!(matches!(at(&mut row, 60, &TAKE), Reply::Taken(_)));
+    std::assert_matches!(at(&mut row, 60, &TAKE), Reply::Taken(_));
 }
 
 #[test]
@@ -277,5 +277,5 @@ fn a_job_keeps_its_device_in_the_stored_row() {
     assert!(stored.contains(r#""device":"00000000000000ab""#), "{stored}");
 
     let reply = at(&mut Row::decode(stored.as_bytes()).unwrap(), 2, &Step::Lease { lease_ms: 1000 });
-    assert!(matches!(reply, Reply::TakenWith { device: Some(Tag(0xab)), .. }), "{reply:?}");
+    std::assert_matches!(reply, Reply::TakenWith { device: Some(Tag(0xab)), .. }, "{reply:?}");
 }

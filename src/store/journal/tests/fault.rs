@@ -219,7 +219,11 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
             }
         }
         assert_keeps(&disk, &acked);
-        assert!(matches!(log.append([b"x".as_slice()]), Err(JournalError::NoSpace { .. })), "there is still no room");
+        std::assert_matches!(
+            log.append([b"x".as_slice()]),
+            Err(JournalError::NoSpace { .. }),
+            "there is still no room"
+        );
         assert_keeps(&disk, &acked);
         disk.plan(Faults::default());
         // The second one goes into the next segment.

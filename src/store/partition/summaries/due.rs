@@ -178,7 +178,7 @@ impl DueIndex {
 
         let mut encoded = Vec::new();
         for (row, is_added) in rows {
-            encoded = postcard::to_extend(&(Blob(encode(row).into()), is_added), encoded).map_err(malformed)?;
+            ringfort_base::codec::append(&mut encoded, &(Blob(encode(row).into()), is_added));
         }
         self.unflushed.lock().apply(&tree, &encoded)?;
 

@@ -234,3 +234,15 @@ fn formulas_with_placeholders_are_refused_and_calculated_zeros_are_not() {
     assert!(with(r#"<calcPr fullCalcOnLoad="1"/>"#).unwrap_err().contains("has no saved result"));
     assert_eq!(with(r#"<calcPr calcId="1"/>"#).unwrap(), [r#"2 a={"id":"a","n":"0"}"#]);
 }
+
+/// Some report generators write such archives.
+#[test]
+fn a_part_whose_two_headers_differ_in_their_time_is_read() {
+    let row = |text: &str| format!(r#"<row><c t="inlineStr"><is><t>{text}</t></is></c></row>"#);
+    let clean = workbook(&(row("name") + &row("one")), &[]);
+    let mut changed = clean.clone();
+    // The time of modification in the first local header.
+    changed[10] ^= 1;
+
+    assert_eq!(rows_of(&changed).unwrap(), rows_of(&clean).unwrap());
+}

@@ -63,7 +63,7 @@ const AXE: &str = "\
 
 /// axe-core's source, fetched by `tests/browser-tools`.
 fn axe() -> String {
-    let fallback = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/browser/axe-core-4.14.1.min.js");
+    let fallback = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/browser/axe-core-4.14.2.min.js");
     let path = std::env::var_os("RINGFORT_AXE").map_or_else(fallback, PathBuf::from);
     std::fs::read_to_string(&path)
         .unwrap_or_else(|error| panic!("{}: {error}; run tests/browser-tools, which fetches axe-core", path.display()))

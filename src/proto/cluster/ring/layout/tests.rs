@@ -72,10 +72,10 @@ fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
         layout.assignments.at_mut(partition).now =
             list(300, &[1, 2, 3, 4, 5, 6, 7, 8, 9], &[1, 2, 3, 4, 5, 6, 7, 8, 9]);
     }
-    let bytes = postcard::to_stdvec(&layout).unwrap();
+    let bytes = postcard::to_vec(&layout).unwrap();
     assert!(bytes.len() < 8 * 1024, "{}", bytes.len());
     assert_eq!(postcard::from_bytes::<Layout>(&bytes).unwrap(), layout);
     let five: Vec<Assignment> = layout.assignments().take(5).map(|(_, assignment)| assignment.clone()).collect();
-    let bytes = postcard::to_stdvec(&five).unwrap();
+    let bytes = postcard::to_vec(&five).unwrap();
     assert!(postcard::from_bytes::<crate::cluster::ring::per_partition::PerPartition<Assignment>>(&bytes).is_err());
 }
