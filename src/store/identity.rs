@@ -241,10 +241,10 @@ fn write_with(dir: &Path, identity: &Identity, format: Option<Format>) -> Result
 }
 
 fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
-    let ca_key = KeyPair::generate()?;
+    let ca_key = new_key()?;
     let ca = authority_params(format!("Ringfort cluster {}", identity.cluster))?;
     let ca_certificate = ca.self_signed(&ca_key)?;
-    let node_key = KeyPair::generate()?;
+    let node_key = new_key()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
     let node_certificate = peer::params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
     Ok([
@@ -267,6 +267,12 @@ fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
 
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     issuer(&read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?, &server::authority(dir)?)
+}
+
+/// Always P-256, whatever rcgen's default is: the pins of peers and the bundle's search for secrets know only this curve,
+/// and small devices verify it fastest.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {

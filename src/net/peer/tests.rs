@@ -35,7 +35,7 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = Self::params().self_signed(&key).unwrap();
         Self { cluster: ClusterId(0xc1), key, certificate }
     }
@@ -64,7 +64,7 @@ impl Authority {
         let mut params = CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         change(&mut params);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issued = params.signed_by(&key, &Issuer::new(Self::params(), &self.key)).unwrap();
         PeerIdentity {
             cluster: self.cluster,

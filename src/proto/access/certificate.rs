@@ -108,7 +108,7 @@ mod tests {
         params.distinguished_name.push(DnType::OrganizationName, "Somewhere");
         params.not_before = rcgen::date_time_ymd(1975, 1, 1);
         params.not_after = rcgen::date_time_ymd(2051, 3, 1);
-        params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec()
+        params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().der().to_vec()
     }
 
     #[test]

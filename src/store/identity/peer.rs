@@ -65,7 +65,7 @@ pub fn check(dir: &Path) -> Result<(), IdentityError> {
 /// Creates a key and a certificate for a newly admitted node, and vouches for it.
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
     let issuer = identity::authority(dir)?;
-    let key = KeyPair::generate()?;
+    let key = super::new_key()?;
     let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
     let mut admitter = CertificateParams::default();
     admitter.distinguished_name.push(DnType::CommonName, "Ringfort member");

@@ -81,7 +81,7 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
     if let Some(left) = read(dir, NEW_FILE)?.and_then(|both| sha256(&both)) {
         return Ok(left);
     }
-    let key = KeyPair::generate()?;
+    let key = super::new_key()?;
     // Some clients choose among their authorities by name alone.
     let name = format!("Ringfort cluster {cluster} {:.8}", codec::hex(&checksum::sha256(&[key.public_key_raw()])));
     let certificate = identity::authority_params(name)?.self_signed(&key)?;

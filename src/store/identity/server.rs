@@ -72,7 +72,7 @@ pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Resul
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(SERVER_CERTIFICATE_BACKDATE);
     params.not_after = epoch + now + SERVER_CERTIFICATE_VALID;
-    let key = KeyPair::generate()?;
+    let key = super::new_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
     let text = format!("{}{}{}", key.serialize_pem(), certificate.pem(), authority(dir)?);
     let path = dir.join(SERVER_FILE);

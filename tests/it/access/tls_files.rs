@@ -66,7 +66,8 @@ fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything
             std::fs::write(&cert, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap()
         }),
         ("is not the key of that certificate", &|| {
-            std::fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap()
+            std::fs::write(&key, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem())
+                .unwrap()
         }),
         ("is out of date since", &|| write_pair(here, -30, -1)),
         ("is valid from", &|| write_pair(here, 2, 30)),
@@ -275,7 +276,7 @@ async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_wh
     ca.distinguished_name.push(DnType::CommonName, format!("Ringfort cluster {cluster}"));
     let ca_key = KeyPair::from_pem(&std::fs::read_to_string(data.join("identity/ca.key")).unwrap()).unwrap();
     let names: Vec<String> = serde_json::from_value(first["names"].clone()).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(names).unwrap();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     params.not_before = rcgen::date_time_ymd(2020, 1, 1);

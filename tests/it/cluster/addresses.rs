@@ -191,3 +191,21 @@ async fn a_node_behind_a_translator_is_reached_where_it_says() {
     assert!(address(&seen[1]).starts_with("127.0.0.2:"), "{seen:?}");
     assert!(passed.load(Ordering::Relaxed) >= 5, "one to join, then a lane each: {passed:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joining_node_that_cannot_be_reached_stops_when_it_is_told_to() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = start(dir.path(), "n1", &free_place(), &[]).await;
+    let token = invite(&first).await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let unreachable = silent.local_addr().unwrap().to_string();
+
+    let mut second = spawn(dir.path(), "n2", &free_place(), &["--join", &token, "--advertise", &unreachable]);
+    eventually("it waits for the cluster's state", async || second.log().contains("did not come yet").then_some(()))
+        .await;
+    assert!(second.stop().success(), "{}", second.log());
+
+    drop(silent);
+    let second = start(dir.path(), "n2", &unreachable, &[]).await;
+    all_see(&[first, second], 2).await;
+}
