@@ -41,8 +41,8 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::migrate;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::worker;
-use ringfort_store::data_dir;
 use ringfort_store::journal::writer::OnPoison;
+use ringfort_store::{data_dir, identity};
 
 mod heartbeat;
 mod launch;
@@ -311,6 +311,25 @@ fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinTok
     }
 }
 
+/// `None` if the node was stopped during its join. A join waits for the cluster without limit, and the next start
+/// continues it.
+async fn open_node(options: NodeOptions, stop: &mut StopSignals) -> Result<Option<OpenNode>, Failure> {
+    let is_torn = data_dir::is_torn_copy(&options.data);
+    let is_joining = match identity::read(&options.data.join("identity")) {
+        Ok(Some(known)) => known.joined && !known.born,
+        // Opening reports the error.
+        Ok(None) | Err(_) => options.join.is_some(),
+    };
+
+    tokio::select! {
+        biased;
+        opened = open::open(options, exit_on_journal_failure) => {
+            opened.map(Some).map_err(|error| open_failure(&error, is_torn))
+        }
+        () = stop.wait(), if is_joining => Ok(None),
+    }
+}
+
 /// Explains why the node could not open, and what to do. `is_torn` means that the data directory was copied while its
 /// node ran.
 fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
@@ -354,9 +373,9 @@ async fn serve(
     let mut signals = Signals::listen()?;
 
     let options = node_options(run_args, config)?;
-    let is_torn = data_dir::is_torn_copy(&options.data);
-    let opened = open::open(options, exit_on_journal_failure).await.map_err(|error| open_failure(&error, is_torn))?;
-    let OpenNode { node, dir, way, said } = opened;
+    let Some(OpenNode { node, dir, way, said }) = open_node(options, &mut signals.stop).await? else {
+        return Ok(Exit::Ok);
+    };
     // The join token is used up.
     let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
