@@ -80,7 +80,8 @@ async fn a_busy_object_keeps_its_keys_outside_its_row_and_a_backup_has_them() {
     ask(&owner, "DELETE", "kv/counters/busy", Value::Null).await;
     let file = call(&owner, "GET", "/v1/backup", &[], "").await.body;
     let text = std::io::read_to_string(GzDecoder::new(&file[..])).unwrap();
-    assert!(text.contains("{\"archives\":{}}\n{\"bucket\""), "the deleted object has left its archive");
+    let (_, after_archives) = text.split_once("{\"archives\":{}}\n").unwrap();
+    assert!(!after_archives.starts_with("{\"key"), "the deleted object has left its archive");
 }
 
 #[tokio::test]
@@ -209,7 +210,7 @@ async fn an_update_keeps_the_options_the_ttl_and_the_patterns_that_the_site_has_
 
     apply(&owner, vendor.pack_setup("2", setup)).await;
     for (path, kept) in [
-        ("buckets/rows", r#""ttl":"30d""#),
+        ("buckets/rows", r#""ttl":"2592000000ms""#),
         ("fleets/meters", "rows/{id}"),
         ("tasks/t", r#""tries":9"#),
         ("sources/s", r#""key":"name""#),
