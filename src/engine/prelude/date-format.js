@@ -161,13 +161,12 @@ export class DateTimeFormat {
     this.#fields = fieldsOf(this.#locale, this.#options);
   }
 
-  /** @returns {(date?: unknown) => string} As in Node, only the parts have narrow spaces. */
+  /** @returns {(date?: unknown) => string} */
   get format() {
     return (date) =>
       this.formatToParts(date)
         .map((part) => part.value)
-        .join("")
-        .replaceAll("\u202f", " ");
+        .join("");
   }
 
   /** @type {(date?: unknown) => { type: string, value: string }[]} */

@@ -30,11 +30,6 @@ const NUMBER = ["numeric", "2-digit"];
 const NAME = ["narrow", "short", "long"];
 const STYLE = ["full", "long", "medium", "short"];
 const CYCLE = [{}, {}, { hour12: true }, { hour12: false }, { hourCycle: "h23" }, { hourCycle: "h12" }];
-/** @type {(options: { hour12?: boolean }) => object} Node 20 is older than the standard's rule for `hour12`. */
-const current = ({ hour12, ...options }) =>
-  "process" in globalThis && hour12 !== undefined
-    ? { ...options, hourCycle: hour12 ? "h12" : "h23" }
-    : { ...options, hour12 };
 const GARBAGE = [
   "2026",
   "07",
@@ -142,9 +137,9 @@ export default {
       [-1, 0, ...steps].map((step) => {
         const date = new Date(Date.parse(change) + step);
         return [
-          date.toLocaleString(locale, { ...current(options), timeZoneName: "longOffset" }),
-          date.toLocaleDateString(locale, current(options)),
-          date.toLocaleTimeString(locale, current(options)),
+          date.toLocaleString(locale, { ...options, timeZoneName: "longOffset" }),
+          date.toLocaleDateString(locale, options),
+          date.toLocaleTimeString(locale, options),
         ];
       }),
   },
@@ -176,8 +171,8 @@ export default {
       below(1.75e12),
     ],
     run(locale, options, ms) {
-      const format = Intl.DateTimeFormat(locale, current(options));
-      // Node 20 takes the letters of a word in the pattern for further fields.
+      const format = Intl.DateTimeFormat(locale, options);
+      // Node takes the letters of a word in the pattern for further fields.
       const resolved = ["locale", "timeZone", "year", "dateStyle", "hourCycle"].map((name) =>
         Reflect.get(format.resolvedOptions(), name),
       );

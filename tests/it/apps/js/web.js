@@ -8,7 +8,7 @@ import intl from "./web-intl.js";
 /** @typedef {import("./draw.js").Any} Any */
 
 const ROUNDS = 20;
-// Node 20 garbles characters beyond ASCII beside an escape that is not UTF-8, so these pieces make no escape.
+// Node garbles characters beyond ASCII beside an escape that is not UTF-8, so these pieces make no escape.
 const TEXT = [
   "a",
   "B",
@@ -63,8 +63,7 @@ const HOSTS = [
   "",
 ];
 const PORTS = ["", "", "", ":80", ":443", ":08080", ":", ":65536", ":x"];
-// Node 20 leaves ".." unresolved after a segment such as ".x", so no piece can make one.
-const PATH = ["/a", "/b c", "/..", "/.", "/%2e%2E", "/", "\\", "/é", "/%zz", "/{`}", "/;x=1", "/😀", "\t"];
+const PATH = ["/a", "/b c", "/.x", "/^", "/..", "/.", "/%2e%2E", "/", "\\", "/é", "/%zz", "/{`}", "/;x=1", "/😀", "\t"];
 const URL_PARTS = [
   "href",
   "origin",
@@ -87,8 +86,8 @@ const bytes = () => some(8, () => mostly(UTF8, NOT_UTF8)).flat();
 const tail = () => joined(PATH) + pick(["", `?${joined(QUERY)}`]) + pick(["", `#${joined(TEXT)}`]);
 // The `url` crate accepts "mqtt://:@/", so credentials are never empty.
 const authority = () => mostly([""], ["u@", "u:p w@", ":p@"]) + pick(HOSTS) + pick(PORTS);
-// Node 20 drops the last slash of "mqtt://host/..", so that scheme has a fixed path.
-const anyUrl = () => mostly([pick(SCHEMES) + authority() + tail()], [`mqtt://${authority()}/a/../b c`]);
+const anyUrl = () =>
+  mostly([pick(SCHEMES) + authority() + tail()], [`mqtt://${authority()}/a/../b c`, `mqtt://${authority()}/..`]);
 /** @type {(url: string) => string} The `url` crate refuses a relative URL that begins with three slashes. */
 const twoSlashesAtMost = (url) => url.replace(/^[/\\\t]{3,}/, "//");
 const goodUrl = () => pick(["http://example.com/", "https://example.org:80/"]) + tail();
@@ -222,7 +221,6 @@ export const KINDS = {
       const url = new URL(input);
       const params = url.searchParams;
       Reflect.get(params, method).call(params, name, value);
-      // Until it is read, Node 20 keeps that change pending, and applies it even to a new `href`.
       const changed = url.href;
       for (const [part, text] of changes) Reflect.set(url, part, text);
       return [changed, showUrl(url), params === url.searchParams];
