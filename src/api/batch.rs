@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
+use crate::headers::scoped_idempotency_key;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
@@ -246,6 +247,7 @@ pub async fn batch(
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.check_count()?;
+    let idempotency = scoped_idempotency_key(&parts.headers, Some(&caller))?;
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::device_refusal(&node, why))?;
 
     if let Some(run) = parts.extensions.get::<Arc<JobRun>>() {
@@ -258,7 +260,11 @@ pub async fn batch(
     let budget = Mutex::new(ResponseBudget { limit, left: limit, share_usage });
     let reads = Semaphore::new(if caller.share.is_some() { DEVICE_CONCURRENT_READS_MAX } else { ops.len() });
 
-    let results = join_all(ops.iter().map(|op| run_operation(&node, &caller, op, &reads, &budget))).await;
+    // Two operations may write the same key, so each has its own idempotency key.
+    let key_of =
+        |index: usize| idempotency.as_ref().map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat());
+    let run = |(index, op)| run_operation(&node, &caller, op, key_of(index), &reads, &budget);
+    let results = join_all(ops.iter().enumerate().map(run)).await;
     Ok(Json(BatchResponse { results }))
 }
 
@@ -275,6 +281,7 @@ async fn run_operation(
     node: &Node,
     caller: &Caller,
     op: &Op<'_>,
+    idempotency: Option<Vec<u8>>,
     reads: &Semaphore,
     budget: &Mutex<ResponseBudget>,
 ) -> OpResult {
@@ -283,7 +290,7 @@ async fn run_operation(
             let _permit = reads.acquire().await;
             read(node, caller, op, budget).await
         }
-        OpKind::Put | OpKind::Delete | OpKind::Patch => write(node, caller, op).await,
+        OpKind::Put | OpKind::Delete | OpKind::Patch => write(node, caller, op, idempotency).await,
     };
 
     let activity = match op.op {
@@ -389,7 +396,7 @@ fn written_bytes(op: &Op<'_>) -> usize {
     key_bytes + op.value.map_or(decoded_bytes(&op.value_b64), |json| json.get().len())
 }
 
-async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<OpResult, Problem> {
+async fn write(node: &Node, caller: &Caller, op: &Op<'_>, idempotency: Option<Vec<u8>>) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = parse_action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
@@ -398,7 +405,7 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<OpResult, Pr
     }
 
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
-    let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
+    let options = WriteOptions { context: op.context.clone(), ttl_ms, idempotency, ..WriteOptions::default() };
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
     Ok(OpResult::Written { status: 200, receipt })
 }
@@ -441,7 +448,9 @@ fn describe_batch() -> OperationSpec {
         (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
     ];
 
-    describe::from_responses(&responses).json_body::<Batch>(example)
+    describe::from_responses(&responses)
+        .with_parameters(&[crate::kv::IDEMPOTENCY_KEY_HEADER])
+        .json_body::<Batch>(example)
 }
 
 #[cfg(test)]

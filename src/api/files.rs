@@ -212,15 +212,6 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
     })
 }
 
-/// Converts a write error. The default timeout message recommends an `Idempotency-Key`, which files do not support.
-fn problem_from_write_error(error: NodeError) -> Problem {
-    let mut problem = Problem::from(error);
-    if problem.status == StatusCode::GATEWAY_TIMEOUT {
-        problem.detail = "too few machines confirmed this in time; it may or may not take effect; repeat it".to_owned();
-    }
-    problem
-}
-
 async fn upload(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -229,12 +220,13 @@ async fn upload(
     let (parts, body) = request.into_parts();
 
     // Validate before reading the body, so that a client that waits for `100 Continue` does not send it in vain.
-    let options = upload_options(&parts.uri, &parts.headers)?;
+    let idempotency = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
+    let options = UploadOptions { idempotency, ..upload_options(&parts.uri, &parts.headers)? };
     let file = resolve_file(&node, &parts.uri).await?;
     let upload = node.files.begin_upload(&caller, file.clone(), options).await?;
 
     let old = node.file_changes.version_before(&caller, &file).await;
-    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(problem_from_write_error)?;
+    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await?;
     node.file_changes.record(&caller, &file, old, Some(&version));
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::from_version(&file, version))).into_response())
@@ -259,7 +251,8 @@ async fn remove(
     parameter::parse(&uri, &[])?;
     let file = resolve_file(&node, &uri).await?;
     let old = node.file_changes.version_before(&caller, &file).await;
-    node.files.delete(&file, precondition(&headers)?).await.map_err(problem_from_write_error)?;
+    let idempotency = headers::scoped_idempotency_key(&headers, Some(&caller))?;
+    node.files.delete(&file, precondition(&headers)?, idempotency.as_deref()).await?;
 
     node.file_changes.record(&caller, &file, old, None);
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
@@ -312,6 +305,7 @@ fn describe_upload() -> OperationSpec {
     let digest = "sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:";
     let parameters = [
         SHA256_PARAMETER,
+        kv::IDEMPOTENCY_KEY_HEADER,
         parameter::header(
             "Content-Digest",
             "Like `sha256`, by RFC 9530. `Digest` and `Content-MD5` are checked too",
@@ -338,11 +332,10 @@ fn describe_upload() -> OperationSpec {
 }
 
 fn describe_remove() -> OperationSpec {
-    describe_file().with_responses(&describe::mutation().responses).with_responses(&[(
-        204,
-        "The file is deleted, or did not exist",
-        Content::Nothing,
-    )])
+    describe_file()
+        .with_parameters(&[kv::IDEMPOTENCY_KEY_HEADER])
+        .with_responses(&describe::mutation().responses)
+        .with_responses(&[(204, "The file is deleted, or did not exist", Content::Nothing)])
 }
 
 fn describe_list() -> OperationSpec {

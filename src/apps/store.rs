@@ -171,7 +171,7 @@ impl PackageStore {
         let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
         for (file, version) in self.files.list(&self.bucket()?, all, PRUNE_BATCH_SIZE).await?.files {
             if self.unused_predicate()(file.key().as_bytes(), version.at_ms) {
-                self.files.delete(&file, Precondition::default()).await?;
+                self.files.delete(&file, Precondition::default(), None).await?;
             }
         }
         Ok(())

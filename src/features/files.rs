@@ -18,9 +18,9 @@ use tokio::time::sleep;
 use health::Health;
 use ringfort_base::backoff::Backoff;
 use ringfort_base::codec::Blob;
-use ringfort_base::id::BucketId;
+use ringfort_base::id::{BucketId, OpId};
 use ringfort_base::limits::{OPERATION_BUDGET, REPAIR_OVERLAY_BYTES};
-use ringfort_base::time;
+use ringfort_base::{checksum, time};
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
@@ -123,6 +123,12 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value.and_then(|value| value.live(0)).map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
 }
 
+/// Names a write by its idempotency key and its effect. The row that it writes differs between tries, so the effect
+/// cannot be compared afterwards.
+fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
+    OpId(u128::from_le_bytes(checksum::sha256_16(&[idempotency, b"\0", effect])))
+}
+
 fn decode(body: &Blob) -> Result<Row, NodeError> {
     Row::decode(&body.0).map_err(|error| NodeError::Corrupt { detail: format!("no row of a file: {error}") })
 }
@@ -213,8 +219,14 @@ impl Files {
         Ok(self.edit(file, &Edit::Pin).await?.current)
     }
 
-    pub async fn delete(self: &Arc<Self>, file: &FileRef, precondition: Precondition) -> Result<(), NodeError> {
-        self.edit(file, &Edit::Delete(precondition)).await.map(drop)
+    pub async fn delete(
+        self: &Arc<Self>,
+        file: &FileRef,
+        precondition: Precondition,
+        idempotency: Option<&[u8]>,
+    ) -> Result<(), NodeError> {
+        let name = idempotency.map(|key| operation_name(key, b"delete"));
+        self.edit_once(file, &Edit::Delete(precondition), name).await.map(drop)
     }
 
     pub async fn list(&self, bucket: &Arc<FileBucket>, range: Range, limit: usize) -> Result<FilePage, NodeError> {
@@ -257,21 +269,27 @@ impl Files {
 
     /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit).await?;
+        self.edit_once(file, edit, None).await
+    }
+
+    /// Like [`Self::edit`], but changes nothing if the row's key remembers an edit with this name.
+    async fn edit_once(self: &Arc<Self>, file: &FileRef, edit: &Edit, name: Option<OpId>) -> Result<Row, NodeError> {
+        let (old, new) = self.compare_and_set(file, edit, name).await?;
         self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
     }
 
     /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not check for free
     /// space, because deletes must work on a nearly full disk.
-    async fn compare_and_set(&self, file: &FileRef, edit: &Edit) -> Result<(Row, Row), NodeError> {
+    async fn compare_and_set(&self, file: &FileRef, edit: &Edit, name: Option<OpId>) -> Result<(Row, Row), NodeError> {
         let key = file.row_key();
         let mut retries = Retries::default();
         loop {
             let value = Box::pin(self.keys.strong().read(&key)).await?;
             let old = decode_stored_row(value.as_ref())?;
             let new = old.with_edit(edit, self.cluster.time_ms()).map_err(refusal_to_error)?;
-            if new == old {
+            // A named edit is written even then, so that its retry is recognised.
+            if new == old && name.is_none() {
                 // An edit that timed out must not take effect after this one, which may be meant to undo it.
                 if Box::pin(self.keys.strong().read_settled(&key)).await? == value {
                     return Ok((old, new));
@@ -282,9 +300,13 @@ impl Files {
 
             let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));
             let action = new.encode().map_or(Action::Delete, |bytes| put_action(bytes.into()));
-            match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name: None })).await {
+            match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name })).await {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
+                }
+                // A retry is confirmed without being applied, so only a read tells which uploads the row has left.
+                Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if name.is_some() => {
+                    return Ok((old, self.read_row(file).await.map_err(|_unread| NodeError::Unknown)?));
                 }
                 written => return written.map(|_| (old, new)),
             }

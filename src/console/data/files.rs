@@ -193,7 +193,7 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
 
     let precondition = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
-    if let Err(error) = node.files.delete(&file, precondition).await {
+    if let Err(error) = node.files.delete(&file, precondition, None).await {
         let problem =
             precondition_problem(error, "the file has changed since this page was loaded; nothing was deleted");
         return render_error(&node, &visit, bucket, &problem, Fields::default()).await;

@@ -179,7 +179,7 @@ impl Files {
             let keys: Vec<_> = candidates.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
-                let (old, new) = self.compare_and_set(&file, &Edit::Expire).await?;
+                let (old, new) = self.compare_and_set(&file, &Edit::Expire, None).await?;
                 self.delete_or_defer(&file, old.uploads_dropped_by(&new)).await;
                 Ok::<_, NodeError>(())
             };

@@ -40,6 +40,7 @@ pub struct UploadOptions {
     pub sha256: Option<[u8; 32]>,
     pub md5: Option<[u8; 16]>,
     pub precondition: Precondition,
+    pub idempotency: Option<Vec<u8>>,
     /// The time of the original upload, for a restore.
     pub at_ms: Option<u64>,
 }
@@ -125,7 +126,7 @@ impl Files {
     async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<Row, NodeError> {
         let began = time::mono();
         loop {
-            match self.compare_and_set(file, &Edit::Abort(upload)).await {
+            match self.compare_and_set(file, &Edit::Abort(upload), None).await {
                 Err(error)
                     if (is_transient(&error) || is_outcome_unknown(&error))
                         && time::millis(began.elapsed()) < UPLOAD_STALL_TIMEOUT_MS =>
@@ -185,7 +186,7 @@ impl Upload {
             content_type: self.options.content_type.clone(),
             at_ms: self.options.at_ms.unwrap_or_else(|| self.files.cluster.time_ms()),
         };
-        self.commit(&Edit::Commit(version.clone(), self.options.precondition.clone())).await?;
+        self.commit(&version).await?;
         self.files.health.uploads.fetch_add(1, Ordering::Relaxed);
         Ok(version)
     }
@@ -243,13 +244,22 @@ impl Upload {
         Ok(Some((chunk, bytes)))
     }
 
-    async fn commit(&mut self, commit: &Edit) -> Result<(), NodeError> {
+    async fn commit(&mut self, version: &Version) -> Result<(), NodeError> {
+        let commit = Edit::Commit(version.clone(), self.options.precondition.clone());
+        let name = self.options.idempotency.as_ref().map(|key| super::operation_name(key, &version.sha256));
         let mut retries = Retries::default();
         self.phase = Phase::InDoubt;
-        while let Err(error) = self.files.edit(&self.file, commit).await {
-            retries.wait_or_give_up(error).await?;
+        let row = loop {
+            match self.files.edit_once(&self.file, &commit, name).await {
+                Ok(row) => break row,
+                Err(error) => retries.wait_or_give_up(error).await?,
+            }
+        };
+
+        // Otherwise an earlier try has stored the file, or it has been replaced already. `drop` cleans up after both.
+        if row.current.as_ref() == Some(version) {
+            self.phase = Phase::Finished;
         }
-        self.phase = Phase::Finished;
         Ok(())
     }
 }

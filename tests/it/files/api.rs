@@ -259,3 +259,21 @@ async fn get_resumes_a_part_of_the_same_version_and_discards_any_other() {
     assert_eq!(file_command(&node, &["put", "firmware", "b", "a.img", "--sha256", &sha256(b"")]).code, 65);
     assert_eq!(file_command(&node, &["ls", "firmware", "--json"]).json()["sha256"], sha256(&bytes));
 }
+
+#[tokio::test]
+async fn a_retried_upload_or_deletion_leaves_a_later_file_alone() {
+    let (_dir, node) = start().await;
+    let owner = node.owner();
+    let later = noise(200_000);
+    for (method, key, status) in [("DELETE", "of no file", 204), ("PUT", "upload", 200), ("DELETE", "deletion", 204)] {
+        let send = async || call(&owner, method, FILE, &[("idempotency-key", key)], "first").await.status;
+        assert_eq!(send().await, status, "{key}");
+        put(&owner, FILE, &later).await;
+
+        assert_eq!(send().await, status, "{key}");
+        assert!(get(&owner, FILE).await.body == later, "{key}");
+    }
+
+    call(&owner, "PUT", FILE, &[("idempotency-key", "upload")], "other").await;
+    assert_eq!(get(&owner, FILE).await.text(), "other");
+}

@@ -1,9 +1,10 @@
-//! A device that writes one key again and again, each time with a new `Idempotency-Key`.
+//! Retries with an `Idempotency-Key`.
 
 use serde_json::json;
 
+use crate::support::api::{ask, get};
 use crate::support::cluster::Cluster;
-use crate::support::{call, eventually};
+use crate::support::{Node, call, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_key_forgets_old_idempotency_keys_and_still_knows_recent_ones() {
@@ -25,4 +26,25 @@ async fn a_busy_key_forgets_old_idempotency_keys_and_still_knows_recent_ones() {
         assert_eq!(put(node, 69).await, 200);
     }
     assert_eq!(call(&clients[0], "GET", "/v1/kv/b/k", &[], "").await.text(), "69", "a retry writes nothing");
+}
+
+#[tokio::test]
+async fn a_retried_batch_counts_once_and_replaces_no_later_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let owner = node.owner();
+    for kind in ["lww", "strong"] {
+        ask(&owner, "PUT", &format!("buckets/{kind}"), json!({ "kind": kind })).await;
+        let put = |key, value| json!({ "op": "put", "bucket": kind, "key": key, "value": value });
+        let batch = json!({ "ops": [put("a", 1), put("b", 2), put("b", 3)] }).to_string();
+        let send = async || {
+            let sent = call(&owner, "POST", "/v1/batch", &[("idempotency-key", "1")], batch.clone()).await.json();
+            assert!(sent["results"].as_array().unwrap().iter().all(|result| result["status"] == 200), "{sent}");
+        };
+
+        send().await;
+        ask(&owner, "PUT", &format!("kv/{kind}/a"), json!("later")).await;
+        send().await;
+        assert_eq!(get(&owner, &format!("kv/{kind}/a")).await, "later", "{kind}");
+    }
 }
