@@ -205,8 +205,8 @@ impl<'p> Setup<'p> {
         Ok(Command::Document(DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft) }))
     }
 
-    /// Plans a fleet. Keys that an admin has added are kept, and keys that the vendor has dropped from the manifest are
-    /// removed.
+    /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor has dropped from the
+    /// manifest are removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
         let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
@@ -226,7 +226,13 @@ impl<'p> Setup<'p> {
         }
 
         for key in declared {
-            if !keys.contains(&key) {
+            if keys.contains(&key) {
+                continue;
+            }
+            let fingerprint = key.fingerprint();
+            if known.is_some() && earlier.contains(&fingerprint) {
+                self.notes.push(format!("fleet `{name}` stays without the key {fingerprint}, which an admin removed"));
+            } else {
                 keys.push(key);
             }
         }

@@ -3,8 +3,6 @@
 //! A value is the site's own if it differs from the manifest that was applied last. It stays, unless the new manifest
 //! changes it too. An address stays even then, because a vendor cannot know it.
 
-use std::collections::BTreeSet;
-
 use ringfort_base::units;
 use ringfort_proto::app::export_of;
 use ringfort_proto::control::State;
@@ -31,6 +29,19 @@ struct Three<T> {
     new: T,
 }
 
+impl<T> Three<T> {
+    fn of<D>([site, old, new]: [D; 3], value: impl Fn(D) -> T) -> Self {
+        Self { site: value(site), old: value(old), new: value(new) }
+    }
+}
+
+struct Schedule {
+    every: Option<String>,
+    cron: Option<String>,
+    zone: Option<String>,
+    always: bool,
+}
+
 impl<'s> SiteValues<'s> {
     pub(crate) fn new(state: &'s State, previous: Option<&'s Manifest>) -> Self {
         Self { state, previous, notes: Vec::new() }
@@ -39,9 +50,13 @@ impl<'s> SiteValues<'s> {
     fn keeps<T: PartialEq>(&mut self, owner: &str, field: &str, Three { site, old, new }: Three<T>) -> bool {
         let is_kept = site != old && site != new && (old == new || field == ADDRESS);
         if is_kept {
-            self.notes.push(format!("{owner} keeps this site's {field}, which differs from app.toml"));
+            self.note(owner, field);
         }
         is_kept
+    }
+
+    fn note(&mut self, owner: &str, field: &str) {
+        self.notes.push(format!("{owner} keeps this site's {field}, which differs from app.toml"));
     }
 
     /// An export of the app is no address: the vendor decides about that.
@@ -54,13 +69,36 @@ impl<'s> SiteValues<'s> {
     fn merge<D, T: PartialEq + Clone>(
         &mut self,
         (owner, field): (&str, &str),
-        [site, old, new]: [&D; 3],
+        all @ [site, ..]: [&D; 3],
         merged: &mut T,
         value: impl Fn(&D) -> &T,
     ) {
-        if self.keeps(owner, field, Three { site: value(site), old: value(old), new: value(new) }) {
+        if self.keeps(owner, field, Three::of(all, &value)) {
             merged.clone_from(value(site));
         }
+    }
+
+    /// Repeats the site's additions and removals in the new manifest's list.
+    fn merge_list(&mut self, (owner, field): (&str, &str), site: &[String], old: &[String], merged: &mut Vec<String>) {
+        let new = merged.clone();
+        merged.retain(|item| site.contains(item) || !old.contains(item));
+        merged.extend(site.iter().filter(|item| !old.contains(item) && !new.contains(item)).cloned());
+        if *merged != new {
+            self.note(owner, field);
+        }
+    }
+
+    /// A time zone belongs to a cron expression, so it stays as long as the schedule is one.
+    fn merge_schedule(&mut self, owner: &str, schedules: Three<Schedule>) -> Option<Schedule> {
+        let Three { site, old, new } = schedules;
+        let [at_site, old_times, new_times] = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
+        if self.keeps(owner, "schedule", Three { site: at_site, old: old_times, new: new_times }) {
+            return Some(site);
+        }
+
+        let zones = Three { site: &site.zone, old: &old.zone, new: &new.zone };
+        let keeps_zone = site.cron.is_some() && new.cron.is_some() && self.keeps(owner, "time zone", zones);
+        keeps_zone.then_some(Schedule { zone: site.zone, ..new })
     }
 
     /// Whether the site's own TTL stays.
@@ -99,13 +137,11 @@ impl<'s> SiteValues<'s> {
         let site = old.volume.and(Some(self.state.fleet_volume(name)));
         merged.volume.take_if(|new| self.keeps(&owner, "volume", Three { site, old: old.volume, new: Some(*new) }));
 
-        let declared_patterns =
-            |it: &manage::Document| [&it.read, &it.write].map(|all| BTreeSet::from_iter(all.clone()));
-        let site = [&known.definition.read, &known.definition.write]
-            .map(|all| all.iter().map(ToString::to_string).collect::<BTreeSet<_>>());
-        let patterns = Three { site: &site, old: &declared_patterns(old), new: &declared_patterns(declared) };
-        if self.keeps(&owner, "patterns", patterns) {
-            [merged.read, merged.write] = site.map(Vec::from_iter);
+        for (field, site, old, merged) in [
+            ("list of `read` patterns", &known.definition.read, &old.read, &mut merged.read),
+            ("list of `write` patterns", &known.definition.write, &old.write, &mut merged.write),
+        ] {
+            self.merge_list((&owner, field), &Vec::from_iter(site.iter().map(ToString::to_string)), old, merged);
         }
         merged
     }
@@ -128,24 +164,29 @@ impl<'s> SiteValues<'s> {
             merged.from.clone_from(&site.from);
         }
 
-        // These describe the file, so they stay with its address.
-        let [at_site, old_options, new_options] = [&site, &old, &new].map(|it| {
-            let it = it.clone();
-            (it.key, it.format, it.encoding, it.separator, it.sheet, it.skip_lines, it.no_header, it.skip_footer)
-        });
-        let options = Three { site: &at_site, old: &old_options, new: &new_options };
-        if (keeps_address && at_site != old_options) || self.keeps(&owner, "options for its file", options) {
-            let it = &mut merged;
-            (it.key, it.format, it.encoding, it.separator, it.sheet, it.skip_lines, it.no_header, it.skip_footer) =
-                at_site;
-        }
+        // These belong to the file. If its address stays, so do the site's changes of them, whatever the new manifest says.
+        let of_file = [&site, &old, if keeps_address { &old } else { &new }];
+        self.merge((&owner, "`bucket`"), of_file, &mut merged.bucket, |it| &it.bucket);
+        self.merge((&owner, "`key`"), of_file, &mut merged.key, |it| &it.key);
+        self.merge((&owner, "`format`"), of_file, &mut merged.format, |it| &it.format);
+        self.merge((&owner, "`encoding`"), of_file, &mut merged.encoding, |it| &it.encoding);
+        self.merge((&owner, "`separator`"), of_file, &mut merged.separator, |it| &it.separator);
+        self.merge((&owner, "`sheet`"), of_file, &mut merged.sheet, |it| &it.sheet);
+        self.merge((&owner, "`skip_lines`"), of_file, &mut merged.skip_lines, |it| &it.skip_lines);
+        self.merge((&owner, "`no_header`"), of_file, &mut merged.no_header, |it| &it.no_header);
+        self.merge((&owner, "`skip_footer`"), of_file, &mut merged.skip_footer, |it| &it.skip_footer);
 
-        let [at_site, old_schedule, new_schedule] =
-            [&site, &old, &new].map(|it| (it.every.clone(), it.cron.clone(), it.zone.clone()));
-        if self.keeps(&owner, "schedule", Three { site: &at_site, old: &old_schedule, new: &new_schedule }) {
-            (merged.every, merged.cron, merged.zone) = at_site;
-        }
         let all = [&site, &old, &new];
+        let schedules =
+            Three::of(all.map(Clone::clone), |sources::definition::Document { every, cron, zone, .. }| Schedule {
+                every,
+                cron,
+                zone,
+                always: false,
+            });
+        if let Some(kept) = self.merge_schedule(&owner, schedules) {
+            (merged.every, merged.cron, merged.zone) = (kept.every, kept.cron, kept.zone);
+        }
         self.merge((&owner, "`mode`"), all, &mut merged.mode, |it| &it.mode);
         self.merge((&owner, "`max_removed`"), all, &mut merged.max_removed, |it| &it.max_removed);
         merged
@@ -159,21 +200,25 @@ impl<'s> SiteValues<'s> {
 
         let owner = format!("task `{name}`");
         let mut merged = declared.clone();
-        if let (Some(site), Some(old), Some(new)) = (&site.call, &old.call, &new.call)
-            && self.keeps_address(&owner, Three { site, old, new })
-        {
-            merged.call = Some(site.clone());
+        let all = [&site, &old, &new];
+        if self.keeps_address(&owner, Three::of(all, |it| it.call.as_deref().unwrap_or_default())) {
+            merged.call.clone_from(&site.call);
         }
 
-        let all = [&site, &old, &new];
         self.merge((&owner, "`late`"), all, &mut merged.late, |it| &it.late);
         self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |it| &it.overlap);
         self.merge((&owner, "`tries`"), all, &mut merged.tries, |it| &it.tries);
         self.merge((&owner, "`limit`"), all, &mut merged.limit, |it| &it.limit);
 
-        let [at_site, old, new] = [site, old, new].map(|it| (it.every, it.cron, it.zone, it.always));
-        if self.keeps(&owner, "schedule", Three { site: &at_site, old: &old, new: &new }) {
-            (merged.every, merged.cron, merged.zone, merged.always) = at_site;
+        let schedules =
+            Three::of([site, old, new], |tasks::definition::Document { every, cron, zone, always, .. }| Schedule {
+                every,
+                cron,
+                zone,
+                always,
+            });
+        if let Some(kept) = self.merge_schedule(&owner, schedules) {
+            (merged.every, merged.cron, merged.zone, merged.always) = (kept.every, kept.cron, kept.zone, kept.always);
         }
         merged
     }
@@ -183,7 +228,7 @@ impl<'s> SiteValues<'s> {
         let Ok(known) = self.state.sink(name) else { return declared.clone() };
         let site = known.document();
         let mut merged = declared.clone();
-        merged.buckets.splice(..0, site.buckets.into_iter().filter(|it| !declared.buckets.contains(it)));
+        merged.buckets.splice(..0, site.buckets.iter().filter(|it| !declared.buckets.contains(it)).cloned());
 
         // The caller reports a definition that is invalid.
         let Ok(new) = declared.parse() else { return merged };
@@ -191,20 +236,23 @@ impl<'s> SiteValues<'s> {
             merged.keep = site.keep;
         }
 
-        let old = self.previous.and_then(|it| it.sinks.get(name)).and_then(|it| it.parse().ok());
-        let Some(old) = old else { return merged };
+        let Some(previous) = self.previous.and_then(|it| it.sinks.get(name)) else { return merged };
+        let Ok(old) = previous.parse() else { return merged };
         let owner = format!("sink `{name}`");
-        if let (Some(site), Some(old), Some(new)) = (&known.definition.url, &old.url, &new.url)
-            && self.keeps_address(&owner, Three { site, old, new })
-        {
-            merged.to.clone_from(site);
+        let all = [&known.definition, &old, &new];
+        if self.keeps_address(&owner, Three::of(all, |it| it.url.as_deref().unwrap_or_default())) {
+            merged.to = site.to;
         }
-        if self.keeps(
-            &owner,
-            "`behind`",
-            Three { site: known.definition.behind_ms, old: old.behind_ms, new: new.behind_ms },
-        ) {
+        self.merge((&owner, "`single`"), all, &mut merged.single, |it| &it.single);
+        if self.keeps(&owner, "`behind`", Three::of(all, |it| it.behind_ms)) {
             merged.behind = site.behind;
+        }
+
+        let is_taken_out = |bucket: &mut String| previous.buckets.contains(bucket) && !site.buckets.contains(bucket);
+        // A bucket that was removed has left the sink by itself, and the manifest creates it again.
+        let is_kept_out = |bucket: &mut String| is_taken_out(bucket) && self.state.buckets.contains_key(bucket);
+        if merged.buckets.extract_if(.., is_kept_out).count() > 0 {
+            self.note(&owner, "list of buckets");
         }
         merged
     }

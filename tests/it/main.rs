@@ -40,6 +40,7 @@ mod apps {
     mod queues;
     mod secrets;
     mod served;
+    mod site_values;
     mod test_command;
     mod tries;
     mod upgrades;

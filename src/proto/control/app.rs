@@ -88,13 +88,15 @@ impl State {
     }
 
     fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
-        self.current_app()?;
+        let package = self.current_app()?.package;
         let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
         self.switch_app(rest, revision, 0)?;
 
         self.sections.app_site = Default::default();
         self.sections.app_buckets = Default::default();
-        self.sections.rolled_back_package = None;
+        if self.level() >= Level::FOUR {
+            self.sections.rolled_back_package.get_or_insert(package);
+        }
         Ok(Applied::Removed)
     }
 

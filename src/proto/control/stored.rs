@@ -119,7 +119,7 @@ pub struct Sections {
     pub history: Shared<History>,
     /// See [`Chain::Sessions`](crate::access::audit::Chain::Sessions).
     pub session_audit: Log,
-    /// The package that was applied last, if it has been rolled back since. Its set-up is still in place.
+    /// The package that was applied last, if it has been rolled back or removed since. Its set-up is still in place.
     pub rolled_back_package: Option<PackageId>,
 }
 
