@@ -5,15 +5,21 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead};
 
 use crate::import::table::{CsvReader, Fields, RowInfo};
+use crate::import::text::content_error;
 use ringfort_proto::sources::definition::FOOTER_ROWS_MAX;
 
 /// The labels of a total row, in lower case and without a colon.
-const TOTAL_LABELS: [&str; 20] = [
+const TOTAL_LABELS: [&str; 25] = [
     "total",
     "totals",
     "grand total",
     "subtotal",
     "sum",
+    "average",
+    "mean",
+    "durchschnitt",
+    "mittelwert",
+    "moyenne",
     "summe",
     "summa",
     "gesamt",
@@ -108,13 +114,25 @@ impl FirstFields {
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether a field is words below ids, or has a word such as "Total".
-    fn is_label(&self, field: &str) -> bool {
+    /// Whether a field is words below ids.
+    fn is_unusual(&self, field: &str) -> bool {
         let lacks_digits = !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
-        let is_unusual = lacks_digits || (!self.some_have_spaces && field.contains(' '));
-        let names_total = || field.split_whitespace().any(|word| TOTAL_LABELS.contains(&word.to_lowercase().as_str()));
-        !field.is_empty() && ((is_unusual && self.rows >= PATTERN_ROWS_MIN) || names_total())
+        !field.is_empty() && self.show_pattern() && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
     }
+
+    fn show_pattern(&self) -> bool {
+        self.rows >= PATTERN_ROWS_MIN
+    }
+}
+
+/// Whether a field has a word such as "Total".
+fn names_total(field: &str) -> bool {
+    let mut words = field.split([' ', ':']).filter(|word| word.chars().all(char::is_alphabetic));
+    words.any(|word| TOTAL_LABELS.iter().any(|label| word.chars().flat_map(char::to_lowercase).eq(label.chars())))
+}
+
+fn is_same_name(field: &str, column: &str) -> bool {
+    field.trim_start_matches('\u{feff}').trim().eq_ignore_ascii_case(column.trim())
 }
 
 impl<R: BufRead> Body<R> {
@@ -150,14 +168,26 @@ impl<R: BufRead> Body<R> {
 
     pub fn next_row(&mut self, columns: &[String]) -> io::Result<Option<(RowInfo, Option<Doubt>)>> {
         while let Some(row) = self.advance()? {
-            let is_header = self.current.iter().map(|field| field.trim_start_matches('\u{feff}')).eq(columns);
-            if columns.len() > 1 && is_header {
-                self.repeated_header.get_or_insert(row.line);
-            } else {
+            if !self.has_column_names(columns) {
                 return Ok(Some((row, self.doubt(row, columns.len())?)));
             }
+            if !self.current.iter().zip(columns).all(|(field, column)| is_same_name(field, column)) {
+                return Err(content_error(format!(
+                    "line {} repeats the header in another order; import the two tables separately",
+                    row.line
+                )));
+            }
+            self.repeated_header.get_or_insert(row.line);
         }
         Ok(None)
+    }
+
+    /// Whether the current row consists of the names of all columns, in any order.
+    fn has_column_names(&self, columns: &[String]) -> bool {
+        columns.len() > 1
+            && self.current.len() == columns.len()
+            && self.current.iter().all(|field| columns.iter().any(|column| is_same_name(field, column)))
+            && columns.iter().all(|column| self.current.iter().any(|field| is_same_name(field, column)))
     }
 
     /// Makes the next row above the footer the current one.
@@ -170,7 +200,7 @@ impl<R: BufRead> Body<R> {
         }
 
         let has_row = self.read_ahead(footer_rows)?.is_some();
-        let Some((row, fields)) = self.ahead.pop_front().filter(|_| has_row) else { return Ok(None) };
+        let Some((row, fields)) = self.ahead.pop_front_if(|_| has_row) else { return Ok(None) };
         self.current = fields;
         Ok(Some(row))
     }
@@ -209,7 +239,7 @@ impl<R: BufRead> Body<R> {
         if self.is_in_footer {
             return Ok(Some(Doubt::Footer));
         }
-        if self.is_labelled(columns) {
+        if self.is_labelled(columns)? {
             return Ok(Some(Doubt::Label));
         }
 
@@ -218,10 +248,15 @@ impl<R: BufRead> Body<R> {
         Ok(None)
     }
 
-    /// Whether the row begins with a label, and is emptier than all above, as a subtotal or a section's heading is.
-    fn is_labelled(&self, columns: usize) -> bool {
-        values(&self.current).count() < self.fewest_values.min(columns)
-            && self.first_fields.is_label(self.current.get(0).unwrap_or_default().trim())
+    /// Whether the row looks like a subtotal or a section's heading. One sign alone is common in data, so it takes two.
+    fn is_labelled(&mut self, columns: usize) -> io::Result<bool> {
+        let first = self.current.get(0).unwrap_or_default().trim();
+        let is_sparse = values(&self.current).count() < self.fewest_values.min(columns);
+        let is_unusual = self.first_fields.is_unusual(first);
+        if !names_total(first) {
+            return Ok(is_sparse && is_unusual);
+        }
+        Ok(is_sparse || is_unusual || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
     }
 
     /// Whether the file ends with rows that are emptier than all above, and begin with a sentence or below an empty line.

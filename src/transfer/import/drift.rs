@@ -98,11 +98,22 @@ pub(super) async fn find_lost_column(
 
     let mut lost = None;
     let mut visited = 0;
-    let mut replaces_any = false;
+    let mut rows = 0;
+    // A stored row shows by which column it was keyed, also after an admin has approved another.
+    let mut shares_key_column = false;
+    let mut replaces_other_row = false;
     let visit = |key: &[u8], object: &Object| {
-        let row = object.live(0).next().filter(|_| is_replaced(key)).and_then(|value| parse(&value.live(0)?.1.0));
-        lost = row.and_then(|row| missing.iter().find(|name| row.contains_key(name.as_str())));
-        replaces_any |= is_replaced(key);
+        let is_needed = moved_key.is_some() || is_replaced(key);
+        if let Some(row) = object.live(0).next().filter(|_| is_needed).and_then(|value| parse(&value.live(0)?.1.0)) {
+            let cell = columns.first().and_then(|name| row.get(name)?.as_str());
+            let is_keyed_alike = cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
+            shares_key_column |= is_keyed_alike;
+            rows += 1;
+            if is_replaced(key) {
+                replaces_other_row |= !is_keyed_alike;
+                lost = missing.iter().find(|name| row.contains_key(name.as_str()));
+            }
+        }
         visited += 1;
         lost.is_none() && visited < SEARCHED_ROWS_MAX
     };
@@ -111,7 +122,9 @@ pub(super) async fn find_lost_column(
 
     let text = match (lost, moved_key) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
-        (None, Some(key)) if visited > 0 && !replaces_any => format!("the key is no longer {}", display_name(key)),
+        (None, Some(key)) if replaces_other_row || (rows > 0 && !shares_key_column) => {
+            format!("the key is no longer {}", display_name(key))
+        }
         (None, _) => return Ok(None),
     };
     Ok(Some(Drift { text, loses_column: true }))

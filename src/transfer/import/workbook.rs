@@ -115,8 +115,8 @@ impl Preview {
         self.0.iter().filter(|row| row.len() >= 2).count() >= 2
     }
 
-    /// The first of the widest rows, in lower case.
-    fn header(&self) -> Option<Vec<String>> {
+    /// The names in the first of the widest rows, in lower case.
+    fn header(&self) -> Option<std::collections::BTreeSet<String>> {
         Some(self.0.iter().rev().max_by_key(|row| row.len())?.iter().map(|name| name.to_lowercase()).collect())
     }
 }

@@ -319,6 +319,20 @@ async fn a_source_that_is_no_mirror_reports_rejected_rows_and_holds_a_file_that_
 }
 
 #[tokio::test]
+async fn another_key_column_is_held_although_its_values_are_keys_and_its_approval_lasts() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", "id,price\n2,20\n3,30\n");
+    create(&site.client, "s", &site.nginx.url("s.csv"), json!({ "mode": "add" })).await;
+
+    let held = site.offer("row,id,price\n1,2,20\n2,3,30\n").await;
+    assert_fails(&held, "another as its key");
+    assert_eq!(get(&site.client, "kv/s/2").await["price"], "20");
+
+    order(&site.client, "s", "approve", json!({ "sha256": held["held"] })).await;
+    assert_eq!(counts(&site.offer("row,id,price\n8,4,40\n9,5,50\n").await), [2, 0, 0, 0, 0]);
+}
+
+#[tokio::test]
 async fn a_source_takes_the_options_of_an_import() {
     let site = Site::start().await;
     site.nginx.serve("book", std::fs::read(airports().with_file_name("stations.xlsx")).unwrap());

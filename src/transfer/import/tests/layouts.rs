@@ -182,6 +182,30 @@ fn rows_that_resemble_a_legend_or_units_are_stored_or_rejected() {
 #[test]
 fn the_second_header_of_two_joined_files_is_left_out() {
     assert_eq!(csv("id,v\na,1\nb,2\n\u{feff}id,v\nc,3\n".as_bytes()).unwrap().len(), 3);
+    assert_eq!(csv(b"id,v\na,1\nb,2\nID,V\nc,3\n").unwrap().len(), 3);
+
+    let reordered = csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
+    assert!(reordered.starts_with("line 4 repeats the header in another order"), "{reordered}");
+}
+
+#[test]
+fn a_full_last_row_that_names_a_total_is_rejected() {
+    for last in ["Total,6,kWh", "Total (all),6,kWh", "Average,2,"] {
+        let rows = csv(format!("site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last}\n").as_bytes()).unwrap();
+        assert!(rows[3].contains("this row may be"), "{rows:?}");
+    }
+}
+
+#[test]
+fn a_note_names_the_first_line_of_a_skipped_footer() {
+    for (skip_footer, line) in [(1, 4), (2, 3)] {
+        let table = TableOptions { no_header: None, skip_footer: Some(skip_footer) };
+        let options = ParseOptions { table, ..shape(Format::Csv, None) };
+        let mut rows = Rows::open(&b"id,v\na,1\nb,2\nc,3\n"[..], &options, 0).unwrap();
+        while rows.next_row().unwrap().is_some() {}
+
+        assert_eq!(rows.notes(), [format!("the footer was left out, from line {line}")]);
+    }
 }
 
 #[test]
@@ -219,11 +243,21 @@ fn a_key_finds_its_column_despite_a_space() {
 fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
     let with = |row: &str| csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap();
 
-    for row in ["A Total,,6", "Total (3 items),,6", "Average,,2", "Spare parts,,", "---,---,---", "// later,,"] {
+    for row in [
+        "A Total,,6",
+        "Total (3 items),,6",
+        "Average,,2",
+        "Spare parts,,",
+        "---,---,---",
+        "// later,,",
+        "Total,kg,6",
+        "North Total,all,6",
+        "Total 2026,all,6",
+    ] {
         let rows = with(row);
         assert!(rows[3].contains("this row may be") && rows[4].starts_with("6 A4="), "{rows:?}");
     }
-    for row in ["B7,,6", "Total 7,Total Energies,6"] {
+    for row in ["B7,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
         assert!(!with(row)[3].contains("this row may be"), "{row}");
     }
 }
