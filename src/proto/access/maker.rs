@@ -7,6 +7,7 @@
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::access::audit::{Outcome, Via};
 use crate::access::scope::Need;
+use crate::access::sign_on;
 use crate::control::State;
 use crate::control::members::Invite;
 use crate::resource::{Resource, ResourceKind};
@@ -99,7 +100,8 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Strin
         Via::Session => {
             let user = state.users.get(name).filter(|user| Need::Admin.met_by(&user.scopes))?;
             // The hash contains a random salt, so a reader of the audit cannot test passwords against the stamp.
-            Some(digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes()]))
+            let basis = sign_on::basis_of_rights(state, user);
+            Some(digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes(), basis.as_bytes()]))
         }
     }
 }

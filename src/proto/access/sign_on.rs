@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::access::scope::{self, Scope};
+use crate::control::format::Level;
 use crate::control::secret::Secret;
 use crate::control::settings::Settings;
 use crate::control::{State, User};
@@ -35,6 +36,8 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
     text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| grant(it).ok_or_else(|| wrong(it))).collect()
 }
 
+const PROVIDER_SETTINGS: [&str; 4] = ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
+
 /// Whether a change of the settings may take rights from people who have signed in through the provider.
 #[must_use]
 pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
@@ -43,8 +46,18 @@ pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
         (Ok(old), Ok(new)) => old.iter().all(|grant| new.contains(grant)),
         (old, new) => old == new,
     };
-    let is_changed = |key: &&str| old.get(*key) != new.get(*key);
-    !keeps_grants || ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"].iter().any(is_changed)
+    !keeps_grants || PROVIDER_SETTINGS.iter().any(|key| old.get(*key) != new.get(*key))
+}
+
+/// The settings from which a user of the provider has its scopes. Its stored scopes are as old as its last sign-in, so
+/// a link or an invite that relies on them is bound to this. Empty for other users.
+#[must_use]
+pub fn basis_of_rights(state: &State, user: &User) -> String {
+    if !user.is_of_provider() || state.level() < Level::FOUR {
+        return String::new();
+    }
+    let value = |key: &&str| state.sections.settings.get(*key).map_or("", Secret::reveal);
+    Vec::from_iter(PROVIDER_SETTINGS.iter().chain(&["oidc_scopes"]).map(value)).join("\n")
 }
 
 #[must_use]

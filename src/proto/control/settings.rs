@@ -113,21 +113,27 @@ mod tests {
 
     #[test]
     fn a_withdrawn_grant_ends_the_sessions_that_began_at_the_provider() {
+        use crate::access::{audit::Via, maker::IssuingAdmin};
         use crate::control::{Session, User};
 
         let mut state = empty();
         state.sections.format = super::Level::FOUR.format();
         set(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
         for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
-            state
-                .users
-                .insert(name.to_owned(), User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms: 0 });
+            state.users.insert(
+                name.to_owned(),
+                User { password_hash: hash.to_owned(), scopes: vec![Scope::Admin], made_ms: 0 },
+            );
             state.sessions.insert([key; 32], Session { user: name.to_owned(), made_ms: 0, expires_ms: 9 });
         }
 
         set(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
         assert_eq!(state.sessions.len(), 2);
+        let maker = |state: &State, name| IssuingAdmin::current(state, Via::Session, name, 0).unwrap();
+        let makers = ["local", "provided"].map(|name| maker(&state, name));
+
         set(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
+        assert_eq!(makers.map(|maker| maker.still_authorizes(&state, 0)), [true, false]);
         assert_eq!(Vec::from_iter(state.sessions.values().map(|session| &session.user)), ["local"]);
     }
 

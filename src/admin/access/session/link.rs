@@ -10,6 +10,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::maker::IssuingAdmin;
+use ringfort_proto::access::sign_on::basis_of_rights;
 use ringfort_proto::control::{Command, Refused, State};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::{Caller, random_secret};
@@ -27,6 +28,7 @@ pub(super) struct Link {
     pub password_hash: String,
     /// Tells the user from a later one with the same name.
     user_made_ms: u64,
+    basis_of_rights: String,
     maker: IssuingAdmin,
     until: Instant,
 }
@@ -37,6 +39,7 @@ impl Link {
         let user = state.users.get(&self.user);
         self.until > time::mono()
             && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
+            && user.is_some_and(|user| basis_of_rights(state, user) == self.basis_of_rights)
             && self.maker.still_authorizes(state, WallTime::now().as_millis())
     }
 }
@@ -63,6 +66,7 @@ impl Access {
             user: user.to_owned(),
             password_hash: known.password_hash.clone(),
             user_made_ms: known.made_ms,
+            basis_of_rights: basis_of_rights(&state, known),
             maker: caller.as_maker(&state)?,
             until: time::mono() + ttl,
         };
