@@ -114,7 +114,8 @@ impl State {
     #[must_use]
     pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
         let is_written_by_objects = |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
-        self.sections.restored_ms > 0
+        // A restore of single buckets of objects leaves no other trace than the hold.
+        (self.sections.restored_ms > 0 || self.is_app_held())
             && terms.direction.sends()
             && self.app_buckets().is_some_and(is_written_by_objects)
             && self.buckets.get(bucket).is_none_or(|it| it.definition.kind == Kind::Lww)
