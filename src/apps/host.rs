@@ -238,7 +238,7 @@ impl Host {
             role,
             share: caller.share.clone(),
             // Below format level 4, a retry may reach a release that gives all tokens the same idempotency keys.
-            token: caller.token.filter(|_| caller.share.is_none() && self.control.state().level() >= Level::FOUR),
+            token: caller.token_identity().filter(|_| self.control.state().level() >= Level::FOUR),
             _permits: (permits, device_permit),
         };
 

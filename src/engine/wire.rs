@@ -24,10 +24,10 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The most nested requests in flight to the store, to stored objects and to each external server, in that order.
-/// Further requests wait in the app's heap. The limits are separate, so that a slow server cannot block access to the
-/// store.
-pub const NESTED_REQUESTS_MAX: [usize; 3] = [64, 512, 16];
+/// The most nested requests in flight to the store, to stored objects, to each external server and as lookups in the
+/// cache, in that order. Further requests wait in the app's heap. The limits are separate, so that a slow server or
+/// computation cannot block access to the store.
+pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
 /// The module name of the app's code in stack traces.

@@ -40,7 +40,7 @@ pub struct Caller {
     pub device: Option<Arc<Device>>,
     /// The limits of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
-    /// In a nested request of the app, the id of the token that has called its handler, unless that has a share.
+    /// In a nested request of the app, the [identity](Self::token_identity) of the token that has called its handler.
     pub outer_token: Option<u64>,
 }
 
@@ -109,6 +109,12 @@ impl Caller {
         self.name.starts_with(APP_PREFIX)
     }
 
+    /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens new ones.
+    #[must_use]
+    pub fn token_identity(&self) -> Option<u64> {
+        self.token.map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
+    }
+
     /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has called it.
     #[must_use]
     pub fn idempotency_scope(&self) -> Vec<u8> {
@@ -116,7 +122,7 @@ impl Caller {
             (Some(device), _) => format!("/{}", device.id),
             // A visitor's address is no identity: a webhook is retried from another one.
             (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
-            (None, Some(share)) if self.is_app() => format!("/{}", share.number()),
+            (None, Some(share)) if self.is_app() && self.outer_token.is_none() => format!("/{}", share.number()),
             (None, _) => String::new(),
         };
         // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.

@@ -39,7 +39,7 @@ use ringfort_proto::app::SERVERS_MAX;
 /// The most concurrent calls in one process. This is twice the number that may wait for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_NESTED_REQUESTS_MAX: usize =
-    NESTED_REQUESTS_MAX[0] + NESTED_REQUESTS_MAX[1] + SERVERS_MAX * NESTED_REQUESTS_MAX[2];
+    NESTED_REQUESTS_MAX[0] + NESTED_REQUESTS_MAX[1] + SERVERS_MAX * NESTED_REQUESTS_MAX[2] + NESTED_REQUESTS_MAX[3];
 const SIGKILL: i32 = 9;
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
@@ -91,6 +91,7 @@ struct NestedRequest {
     request: u64,
     call: u64,
     is_write: bool,
+    is_to_server: bool,
 }
 
 struct OpenCall {
@@ -99,6 +100,8 @@ struct OpenCall {
     may_have_written: bool,
     /// The number of the call's writes that Ringfort has not refused.
     effects: u64,
+    /// The call's requests to external servers that have no response yet.
+    awaited_servers: u32,
     obstacle: Option<Obstacle>,
     /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean up and is cancelled.
     was_abandoned: bool,
@@ -337,7 +340,14 @@ impl Process {
         wire::write(&mut self.output, &call.to_engine_message(self.last_call));
         self.calls.insert(
             self.last_call,
-            OpenCall { call, may_have_written: false, effects: 0, obstacle: None, was_abandoned: false },
+            OpenCall {
+                call,
+                may_have_written: false,
+                effects: 0,
+                awaited_servers: 0,
+                obstacle: None,
+                was_abandoned: false,
+            },
         );
     }
 
@@ -377,7 +387,11 @@ impl Process {
         }
     }
 
-    fn send_reply(&mut self, NestedRequest { request, call, is_write }: NestedRequest, response: &Response<Bytes>) {
+    fn send_reply(&mut self, sent: NestedRequest, response: &Response<Bytes>) {
+        let NestedRequest { request, call, is_write, is_to_server } = sent;
+        if let Some(open) = self.calls.get_mut(&call) {
+            open.awaited_servers -= u32::from(is_to_server);
+        }
         if let Some(obstacle) = Obstacle::from_response(response) {
             if self.obstacles.len() == OPEN_CALLS_MAX {
                 self.obstacles.pop_front();
@@ -453,7 +467,9 @@ impl Process {
                 if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
-                let sent = NestedRequest { request, call, is_write: method != "GET" };
+                let is_to_server = path.starts_with(messages::SERVER_PATH_PREFIX);
+                let sent = NestedRequest { request, call, is_write: method != "GET", is_to_server };
+                open.awaited_servers += u32::from(is_to_server);
                 open.may_have_written |= sent.is_write;
                 open.effects += u64::from(sent.is_write);
                 let response = self.version.serve_nested_request(&open.call, method, path, content);
@@ -474,6 +490,15 @@ impl Process {
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
+        // An `AbortSignal.timeout` of a job ends its wait before the request fails.
+        if self.role == Role::Workers
+            && thrown.class == "TimeoutError"
+            && let Some(open) = self.calls.get_mut(&call).filter(|open| open.awaited_servers > 0)
+        {
+            let outage = Some("a server did not respond within the job's own timeout".to_owned());
+            open.record_obstacle(Obstacle::Server(ServerFailure { outage }));
+        }
+
         let open = if matches!(self.role, Role::Handlers | Role::Visitors) { None } else { self.calls.get(&call) };
         let failure =
             Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });

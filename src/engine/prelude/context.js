@@ -15,6 +15,7 @@ import { URLSearchParams } from "./url.js";
 
 const STORE = new Lane(native.requestsMax[0]);
 const OBJECTS = new Lane(native.requestsMax[1]);
+const CACHE_LOOKUPS = new Lane(native.requestsMax[3]);
 /** @type {Map<string, Lane>} */
 const serverLanes = new Map();
 let lastNumber = 0;
@@ -294,7 +295,9 @@ export class Context {
    * @returns {Promise<Response>}
    */
   request(method, path, body, headers) {
-    return this.#send(STORE, method, path, () => contentOf(body, headers));
+    // A lookup may wait for another call, which needs the store to compute the result.
+    const isLookup = String(path).startsWith("/v1/cache/") && /^(GET|HEAD)$/i.test(method);
+    return this.#send(isLookup ? CACHE_LOOKUPS : STORE, method, path, () => contentOf(body, headers));
   }
 
   /**

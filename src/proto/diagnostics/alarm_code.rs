@@ -428,7 +428,7 @@ impl Code {
             }
             Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
             Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
-            Self::AppBehind => warning(52, "app_behind", "has an app that is held, or whose timers are late"),
+            Self::AppBehind => warning(52, "app_behind", "has an app that is held, or whose work is late"),
             Self::WebPortFailing => warning(61, "web_port_failing", "cannot serve the app's pages"),
             Self::JobsDead => warning(53, "jobs_dead", "has a queue with dead jobs"),
             Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),

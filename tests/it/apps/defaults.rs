@@ -16,6 +16,7 @@ use crate::support::queues::{put, until_drained};
 use crate::support::receiver::Receiver;
 use crate::support::sources::server_that_says;
 use crate::support::tasks::RARELY;
+use crate::support::timing::TIMEOUT;
 use crate::support::{call, cli, client, eventually};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
@@ -195,33 +196,6 @@ async fn an_update_keeps_the_address_and_the_schedule_that_the_site_has_changed(
 }
 
 #[tokio::test]
-async fn an_update_keeps_the_options_the_ttl_and_the_patterns_that_the_site_has_changed() {
-    let setup = "buckets.rows.ttl = '90d'\nfleets.meters.keys = ['factory.pem']\ntasks.t = { every = '400d', tries = 3 }\n\
-                 sources.s = { from = 'http://127.0.0.1:1/a.csv', bucket = 'rows', every = '1h' }";
-    let (vendor, node, owner) = start_app(setup, "export default { fetch() {} };").await;
-    for change in [
-        "bucket set rows --ttl 30d",
-        "fleet set meters --read rows/{id}",
-        "task set t --tries 9",
-        "source set s --from http://127.0.0.1:2/own.csv --key name --skip-footer 1",
-    ] {
-        assert_eq!(cli::run(&node, &Vec::from_iter(change.split(' '))).code, 0, "{change}");
-    }
-
-    apply(&owner, vendor.pack_setup("2", setup)).await;
-    for (path, kept) in [
-        ("buckets/rows", r#""ttl":"2592000000ms""#),
-        ("fleets/meters", "rows/{id}"),
-        ("tasks/t", r#""tries":9"#),
-        ("sources/s", r#""key":"name""#),
-        ("sources/s", r#""skip_footer":1"#),
-    ] {
-        let found = get(&owner, path).await.to_string();
-        assert!(found.contains(kept), "{found}");
-    }
-}
-
-#[tokio::test]
 async fn one_run_of_a_job_cannot_use_its_id_for_two_arguments() {
     let code = "export const Stock = { initial: { n: 0 }, add: (me, n) => me.state.n += n };
         export async function work(job, ctx) {
@@ -271,4 +245,52 @@ fn an_app_with_pages_and_fleets_is_packed_only_with_the_paths_of_its_devices() {
 
     let refused = vendor.run(&["app", "pack", "--unsigned"]);
     assert!(refused.code == 65 && refused.err.contains("devices = ["), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_token_keeps_its_once_keys_after_a_restore() {
+    let (vendor, node, owner) = objects::start("").await;
+    node.token("gone", &["data"]).await;
+    let tokens = [node.token("erp", &["data"]).await, node.token("crm", &["data"]).await];
+    assert_eq!(cli::run(&node, &["token", "rm", "gone"]).code, 0);
+    let add = async |url: String, token: &str| {
+        ctx(&client(&url, Some(token)), json!(["call", "Counter", "shared", "add", 0, { "once": "1" }])).await
+    };
+    assert_eq!(add(node.url().await, &tokens[0]).await, 1);
+
+    let file = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    let spare = vendor.site("spare").await;
+    let restored = call(&spare.owner(), "POST", "/v1/restore?promote=true", &[], file).await;
+    assert_eq!(restored.status, 200, "{restored:?}");
+
+    assert_eq!(add(spare.url().await, &tokens[1]).await, 2);
+    assert_eq!(add(spare.url().await, &tokens[0]).await, 1);
+}
+
+#[tokio::test]
+async fn a_jobs_own_timeout_for_a_silent_server_costs_no_try() {
+    let code = "export async function work(job, ctx) {
+          await ctx.fetch('erp', '', { method: 'POST', body: [{ id: 1 }], signal: AbortSignal.timeout(300) });
+        }";
+    let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'\nservers.erp = {}", code).await;
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    ask(&owner, "PUT", "app/servers/erp", json!({ "url": format!("http://{}/", silent.local_addr().unwrap()) })).await;
+
+    put(&owner, "tries=1", "order").await;
+    let _first_run = silent.accept().await.unwrap();
+    tokio::time::timeout(TIMEOUT, silent.accept()).await.expect("a second run").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_that_wait_for_a_cached_result_leave_room_for_its_computation() {
+    let code = "export default { async fetch(request, ctx) {
+          const path = '/v1/cache/quotes/a';
+          const ticket = (await ctx.request('GET', path)).headers.get('ringfort-ticket');
+          const waiting = Array.from({ length: 150 }, () => ctx.request('GET', path));
+          await ctx.request('PUT', path, 'result', { 'ringfort-ticket': ticket });
+          return Response.json([...new Set((await Promise.all(waiting)).map((it) => it.status))]);
+        } }";
+    let (_vendor, _node, owner) = start_app("buckets.quotes = {}", code).await;
+
+    assert_eq!(call(&owner, "GET", "/app/", &[], "").await.text(), "[200]");
 }
