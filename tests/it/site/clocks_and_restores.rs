@@ -63,3 +63,22 @@ async fn restored_objects_start_beside_a_second_site_only_if_an_admin_accepts_it
         assert_eq!(ask(&held.owner(), "POST", path, Value::Null).await.status, status, "{path}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_that_are_restored_alone_need_the_same_acceptance() {
+    let vendor = Vendor::new();
+    let office = Node::start_saying(&vendor.path("office"), &[], &LISTEN).await;
+    create(&office.owner(), "out", "lww").await;
+    let plant = vendor.site("plant").await;
+    let owner = plant.owner();
+    apply(&owner, pack(&vendor, "")).await;
+    assert_eq!(link_out(&office, &owner, false).await, 201);
+    assert_eq!(run(&owner, "a", "add", ()).await, 1);
+
+    let backup = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    let restored = call(&owner, "POST", "/v1/restore?bucket=counters&replace=true&hold_app=true", &[], backup).await;
+    assert_eq!(restored.status, 200, "{restored:?}");
+    for (path, status) in [("app/start", 409), ("app/start?accept_overwrite=true", 200)] {
+        assert_eq!(ask(&owner, "POST", path, Value::Null).await.status, status, "{path}");
+    }
+}
