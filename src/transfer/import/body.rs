@@ -114,10 +114,11 @@ impl FirstFields {
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether a field is words below ids.
+    /// Whether a field is words below ids. A code in capitals, such as `EDDF`, is an id.
     fn is_unusual(&self, field: &str) -> bool {
+        let is_code = field.bytes().all(|byte| byte.is_ascii_uppercase()) && !names_total(field);
         let lacks_digits = !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
-        !field.is_empty() && self.show_pattern() && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
+        !is_code && self.show_pattern() && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
     }
 
     fn show_pattern(&self) -> bool {

@@ -257,7 +257,7 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
         let rows = with(row);
         assert!(rows[3].contains("this row may be") && rows[4].starts_with("6 A4="), "{rows:?}");
     }
-    for row in ["B7,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
+    for row in ["B7,,6", "AAXX,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
         assert!(!with(row)[3].contains("this row may be"), "{row}");
     }
 }
