@@ -152,7 +152,9 @@ export class DateTimeFormat {
     this.#tag = firstLocale(locales);
     this.#locale = localeOf(this.#tag);
 
-    const zone = options.timeZone === undefined ? "UTC" : native.zoneName(`${options.timeZone}`);
+    const requested = options.timeZone === undefined ? "UTC" : `${options.timeZone}`;
+    if (/^[+-]/.test(requested)) throw new RangeError("Ringfort lacks offsets as time zones; give an IANA name");
+    const zone = requested === "UTC" ? requested : native.zoneName(requested);
     if (zone === undefined) throw new RangeError("the time zone is unknown; give an IANA name such as Europe/Berlin");
     this.#zone = /** @type {Record<string, string>} */ (tableOf("aliases"))[zone] ?? zone;
 
