@@ -144,7 +144,11 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     })
     .await;
     assert!(page.contains("Start it again, or replace it") && page.contains(">not answering</td>"), "{page}");
-    assert!(olga.page("/").await.contains("Start n3 again, or replace it if it is gone for good."));
+    let overview = olga.page("/").await;
+    assert!(
+        overview.contains("Start machine <code>n3</code> again, or replace it if it is gone for good."),
+        "{overview}"
+    );
     for name in ["", "n2"] {
         let page = refused(&olga, "/members/3/remove", &[("name", name), ("gone", "yes")], 422).await;
         assert!(page.contains("Type the machine&#39;s name") && page.contains("id=\"remove\" open"), "{page}");
