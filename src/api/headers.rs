@@ -50,7 +50,8 @@ pub(crate) fn scoped_idempotency_key(headers: &HeaderMap, caller: Option<&Caller
 
 /// Converts text to a header value. The fallback should never apply, because `text` is validated or generated here.
 pub(crate) fn header_value(text: &str) -> HeaderValue {
-    HeaderValue::from_str(text).unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
+    HeaderValue::from_bytes(text.as_bytes())
+        .unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
 }
 
 /// Returns the items of a comma-separated header, from all its occurrences.

@@ -131,7 +131,7 @@ async fn route_device_request(
         match resolve_target(&table, &path, raw_path)? {
             Target::Redirect(url) => {
                 let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
-                let location = header::HeaderValue::try_from(url)
+                let location = header::HeaderValue::from_bytes(url.as_bytes())
                     .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
                 Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response())
             }

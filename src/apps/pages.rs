@@ -147,7 +147,7 @@ impl Representation {
 }
 
 fn header_value(text: String) -> io::Result<HeaderValue> {
-    HeaderValue::try_from(text).map_err(io::Error::other)
+    HeaderValue::try_from(text.into_bytes()).map_err(io::Error::other)
 }
 
 fn content_type(path: &str, body: &[u8]) -> String {

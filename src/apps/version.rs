@@ -386,7 +386,9 @@ impl Version {
     /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server
     /// could not serve one of the call's requests; a failure then does not count towards a rollback.
     pub(crate) fn finish_call(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
-        if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
+        if let (Ok(response), Ok(version)) =
+            (&mut outcome, HeaderValue::from_bytes(self.package.manifest.version.as_bytes()))
+        {
             response.headers_mut().insert(APP_VERSION_HEADER, version);
         }
 

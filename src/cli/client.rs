@@ -276,7 +276,7 @@ impl Connection {
     ) -> Result<Answer, Failure> {
         let mut request = Request::builder().method(method).uri(path).header(header::HOST, self.client.host());
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         if let Some(token) = &self.client.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));

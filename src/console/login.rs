@@ -204,7 +204,9 @@ pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Re
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
 
     let mut response = page::render(&SignedOn { page, next: &url })?;
-    response.headers_mut().extend(HeaderValue::try_from(format!("0; url={url}")).map(|to| (header::REFRESH, to)));
+    response
+        .headers_mut()
+        .extend(HeaderValue::try_from(format!("0; url={url}").into_bytes()).map(|to| (header::REFRESH, to)));
     std::future::ready(Ok(response)).await
 }
 

@@ -316,7 +316,7 @@ pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static
 /// After a change: the browser asks for `to`, so that a reload repeats nothing.
 #[must_use]
 pub fn see_other(to: &str) -> Response {
-    let location = HeaderValue::from_str(to).unwrap_or(HeaderValue::from_static("/"));
+    let location = HeaderValue::from_bytes(to.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
 }
 

@@ -44,7 +44,7 @@ fn prefix(value: &HeaderValue) -> Option<String> {
 /// A page that is come back to after a form has the path already.
 fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
     let to = to.to_str().ok().filter(|to| to.starts_with('/') && !to.starts_with(&format!("{prefix}/")))?;
-    HeaderValue::try_from(format!("{prefix}{to}")).ok()
+    HeaderValue::try_from(format!("{prefix}{to}").into_bytes()).ok()
 }
 
 /// Prefixes the addresses in tags. Text and the values of fields are the user's data, which a form would save altered.

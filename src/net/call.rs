@@ -319,7 +319,7 @@ impl Endpoint {
         }
 
         let failed = |text| RequestError { text, may_have_arrived: true };
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
         let request =
             request.method(method).body(client::full_body(body)).map_err(|error| failed(error.to_string()))?;
         let sent = async { Connection::open(stream).await?.send(request).await };

@@ -69,6 +69,7 @@ pub async fn finish(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let headers = response.headers_mut();
     headers.append(header::SET_COOKIE, cookie::set(&session, visit.secure, cluster));
     headers.append(header::SET_COOKIE, cookie::set_flow(None, visit.secure, cluster));
-    headers.extend(HeaderValue::try_from(format!("0; url={prefix}{next}")).map(|to| (header::REFRESH, to)));
+    headers
+        .extend(HeaderValue::try_from(format!("0; url={prefix}{next}").into_bytes()).map(|to| (header::REFRESH, to)));
     Ok(response)
 }

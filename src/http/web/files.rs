@@ -25,7 +25,7 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
         _ if !is_read(request) => return Ok(wrong_method("GET, HEAD")),
         Target::Directory => {
             let location = with_query(format!("{}/", request.uri().path()), request.uri());
-            return Ok((StatusCode::FOUND, [(header::LOCATION, location)]).into_response());
+            return Ok((StatusCode::FOUND, [(header::LOCATION, location.into_bytes())]).into_response());
         }
         Target::NotFound(page) => {
             let headers =

@@ -109,7 +109,7 @@ impl Mocks {
         let MockResponse { status, headers, body, .. } = replied.await.ok()?;
         let head = headers
             .into_iter()
-            .fold(Response::builder().status(status), |head, (name, value)| head.header(name, value));
+            .fold(Response::builder().status(status), |head, (name, value)| head.header(name, value.as_bytes()));
         head.body(codec::from_base64(&body)?.into()).ok()
     }
 }
