@@ -231,13 +231,10 @@ impl Keys {
             None => self.0.strong.write(key, operation).await?,
         };
 
-        // The condition spares the archive of an object that has been created again meanwhile.
-        if let Some((archive, etag)) = archive {
-            let delete =
-                Operation::Write { action: Action::Delete, condition: Condition::Matches(vec![etag]), name: None };
-            if let Err(error) = Box::pin(self.0.strong.write(&archive, delete)).await {
-                tracing::debug!(%error, "the archive of a deleted object was not deleted");
-            }
+        if let Some(archive) = archive
+            && let Err(error) = Box::pin(self.delete_archive(key, archive)).await
+        {
+            tracing::debug!(%error, "the archive of a deleted object was not deleted");
         }
 
         let mut context = Context::new();
@@ -249,6 +246,23 @@ impl Keys {
     async fn stored_archive(&self, row: &IndexKey) -> Result<Option<(IndexKey, String)>, NodeError> {
         let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else { return Ok(None) };
         Ok(self.0.strong.read(&key).await?.map(|value| (key, operation::etag(value.dot))))
+    }
+
+    /// Deletes the archive of a deleted row. The condition spares that of an object that has been created again.
+    async fn delete_archive(&self, row: &IndexKey, archive: (IndexKey, String)) -> Result<(), NodeError> {
+        let mut stored = Some(archive);
+        while let Some((key, etag)) = stored {
+            let condition = Condition::Matches(vec![etag]);
+            match self.0.strong.write(&key, Operation::Write { action: Action::Delete, condition, name: None }).await {
+                // A turn writes the archive after its response, so the last one may have done that just now.
+                Err(NodeError::Refused(Refusal::ConditionFailed)) => stored = self.stored_archive(row).await?,
+                done => return done.map(drop),
+            }
+            if self.0.strong.read(row).await?.is_some() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Reads a strong key, and returns it as an object like those of other bucket kinds.
