@@ -335,7 +335,8 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
 async fn who_follows_gets_lines_as_they_come_also_behind_the_last_one_that_was_seen() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let first = page(&node, "limit=1").await["newest"].as_str().unwrap().to_owned();
+    let first =
+        eventually("a stored line", async || Some(page(&node, "limit=1").await["newest"].as_str()?.to_owned())).await;
     for n in 0..3 {
         let path = format!("/v1/buckets/b{n}");
         assert_eq!(call(&node.owner(), "PUT", &path, &[], json!({ "kind": "lww" }).to_string()).await.status, 201);
