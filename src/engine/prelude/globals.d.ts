@@ -5,7 +5,7 @@ type Bytes = string | Uint8Array;
 
 /** In every string argument, U+FFFD replaces half of a surrogate pair. Headers are names and values, each followed by a line feed. */
 interface Native {
-  /** To the store, to objects and to each server. */
+  /** To the store, to objects, to each server and as lookups in the cache. */
   readonly requestsMax: [number, number, number, number];
   /** Undefined for a job, a timer, and a call that has ended. */
   senderOf(call: number): number | undefined;
