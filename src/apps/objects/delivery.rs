@@ -15,7 +15,7 @@ use ringfort_proto::app::turn::Turn;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::object::{Action, Stamp};
+use ringfort_proto::kv::object::{Action, Object, Stamp};
 use ringfort_proto::kv::strong::operation::etag;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -33,6 +33,13 @@ pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
         Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
     };
     Ok((content_type.to_owned(), body))
+}
+
+/// Whether the newest version of a key has the bytes that this put writes.
+fn has_value_of(object: &Object, put: &Put) -> bool {
+    let newest = object.siblings.iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
+    let Some((_, stored)) = newest.and_then(|sibling| sibling.live(0)) else { return false };
+    content_of(&put.value).is_ok_and(|(_, body)| stored.0 == body)
 }
 
 impl Objects {
@@ -132,14 +139,15 @@ impl Objects {
             };
 
             let found = self.keys.read_key(&IndexKey::new(bucket.id, &key), None).await?;
-            let top = found.and_then(|object| object.top());
+            let top = found.as_ref().and_then(|object| object.top());
             let now_ms = self.keys.stamp_ms(&view, bucket.id);
             let is_superseded = match (commit, top) {
                 (Some(commit), Some((stamp, _))) => commit.is_superseded_by(stamp, now_ms),
                 // A read shows no deletion of a strong key, but the condition has met it.
                 _ => is_refused,
             };
-            if is_late && is_superseded {
+            let is_own = |object: &Object| turn.earlier_puts(index).any(|earlier| has_value_of(object, earlier));
+            if is_late && is_superseded && !found.as_deref().is_some_and(is_own) {
                 return Ok(());
             }
 

@@ -1,7 +1,8 @@
 //! Keeps a late `me.put` from replacing a newer value. Any node may deliver a put, several times and at any later moment.
 //!
 //! A put is written on the condition that its key has nothing as new as its commit. Usually that holds. Otherwise:
-//! - If the put comes from an earlier turn and the key has changed since the commit, the put has been superseded.
+//! - If the put comes from an earlier turn and the key has changed since the commit, the put has been superseded. The
+//!   value of an earlier put in the same row is no such change, because its stamp may be that of its late delivery.
 //! - Else the key's stamp says nothing: it may be from the same millisecond, or from a wrong clock. The driver reads the
 //!   key, then checks that the object's row is unchanged, and replaces what it has read. No later put of the object can
 //!   have been among that.

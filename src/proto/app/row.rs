@@ -152,6 +152,11 @@ pub struct TimerFailure {
 }
 
 impl Put {
+    #[must_use]
+    pub fn has_key_of(&self, other: &Self) -> bool {
+        self.bucket == other.bucket && self.key == other.key
+    }
+
     /// The value as it is stored.
     #[must_use]
     pub fn text(&self) -> &str {

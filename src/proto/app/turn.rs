@@ -264,6 +264,12 @@ impl Turn {
         !matches!(self.phase, Phase::Committing(_)) || index + self.new_puts < self.row.out.len()
     }
 
+    /// The puts before the one at this index that write the same key.
+    pub fn earlier_puts(&self, index: usize) -> impl Iterator<Item = &Put> {
+        let put = self.row.out.get(index);
+        self.row.out.iter().take(index).filter(move |earlier| put.is_some_and(|put| put.has_key_of(earlier)))
+    }
+
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {
@@ -272,10 +278,18 @@ impl Turn {
 
     /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so that a partial failure
     /// does not deliver them again, which could run a job twice.
+    ///
+    /// A put stays while a later one for its key waits, which must recognise its value: see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
+        let puts = self.row.out.iter().enumerate();
+        let waiting: Vec<_> = puts.filter(|(index, put)| !indexes.contains(index) && put.committed.is_some()).collect();
+        let is_needed = |put: &Put| waiting.iter().any(|(_, later)| later.has_key_of(put));
+        let mut removed = indexes.clone();
+        removed.retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
+
         let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
-        self.row.out = puts.filter(|(index, _)| !indexes.contains(index)).map(|(_, put)| put).collect();
-        self.is_dirty |= !indexes.is_empty();
+        self.row.out = puts.filter(|(index, _)| !removed.contains(index)).map(|(_, put)| put).collect();
+        self.is_dirty |= !removed.is_empty();
     }
 
     /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call this before
@@ -409,13 +423,6 @@ impl Turn {
 
         self.new_puts = out.len();
         out.splice(..0, old.out.drain(..));
-        // The delivery of an earlier put for the same key would seem to supersede a later one.
-        let mut keys = BTreeSet::new();
-        for Put { bucket, key, committed, .. } in &mut out {
-            if !keys.insert((&*bucket, &*key)) {
-                *committed = None;
-            }
-        }
         let seed = wake_at.and(seed);
         let archive = old.archive.take();
         self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, archive, failure };

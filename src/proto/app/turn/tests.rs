@@ -170,3 +170,22 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
     std::assert_matches!(stale.on_read(row("newer"), 0), Step::Run { .. });
     assert!(stale.take_response().is_none());
 }
+
+#[test]
+fn a_delivered_put_stays_while_a_later_one_for_its_key_waits() {
+    let put = |key, number| {
+        format!(
+            r#"{{"bucket":"b","key":"{key}","value":{{"json":{number}}},"committed":{{"bucket":1,"stamp":{number}}}}}"#
+        )
+    };
+    let out = [put("other", 1), put("k", 2), put("k", 3)].join(",");
+    let change = format!(r#"{{"state":1,"wake_at":null,"alarms":[],"out":[{out}],"result":null}}"#);
+    let mut turn = Turn::new(call(None), 1);
+    turn.on_read(None, 0);
+    turn.on_method_result(Ok(serde_json::from_str(&change).unwrap()), 0);
+
+    turn.remove_delivered(&[0, 1].into());
+    let waiting: Vec<_> = turn.row().out.iter().map(|put| put.committed.unwrap().stamp.0).collect();
+    assert_eq!(waiting, [2, 3]);
+    assert_eq!([0, 1].map(|index| turn.earlier_puts(index).count()), [0, 1]);
+}
