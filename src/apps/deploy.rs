@@ -139,11 +139,11 @@ impl Deployments {
         let (package, plan, steps) = Box::pin(self.prepare(bytes)).await?;
         *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
 
-        let has_code = |it: &Package| it.source.is_some();
+        let running = self.host.package();
         Ok(Review {
             plan,
             package: package.bytes.clone(),
-            has_way_back: has_code(&package) && self.host.package().is_some_and(|running| has_code(&running)),
+            has_way_back: package.source.is_some() && running.is_some_and(|running| package.can_fall_back_to(&running)),
             changes_setup: !steps.is_empty(),
         })
     }
@@ -178,10 +178,11 @@ impl Deployments {
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
         let version = package.deployment_record(self.cluster.time_ms());
+        let has_way_back = self.host.package().is_none_or(|running| package.can_fall_back_to(&running));
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
-            is_on_trial: options.rolls_back && !plan.raises_format,
+            is_on_trial: options.rolls_back && !plan.raises_format && has_way_back,
             fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
             paused: BTreeSet::new(),
         });
@@ -330,6 +331,9 @@ impl Deployments {
         if manifest.leaves_staff_paths_open() {
             notes
                 .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
+        }
+        if let Some(opened) = known.and_then(|known| opened_path(manifest, &known.manifest)) {
+            notes.push(format!("this version is not rolled back by itself, because a rollback {opened}"));
         }
         notes.extend(notes_on_older_runtimes(&state));
         if manifest.web.is_some() && self.configuration.now().web.port.is_none() {

@@ -15,7 +15,6 @@ use tokio::time::timeout;
 
 use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
 use crate::failure::{Failure, NativeStack, RedactedFailure, ReportedFailure};
-use crate::manifest::web::opened_path;
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
@@ -433,10 +432,9 @@ impl Host {
         }
         let Some(verdict) = verdict(&tallies) else { return Ok(()) };
 
-        // Keep the failing version if the previous one has no code or is no longer trusted. Only an admin may reopen a
-        // path, which the new version may have closed for its safety.
+        // This fails if the previous version is no longer trusted.
         let previous = self.packages.open_stored(state.previous_app()?.package).await?;
-        if previous.source.is_none() || opened_path(&version.package.manifest, &previous.manifest).is_some() {
+        if !version.package.can_fall_back_to(&previous) {
             return Ok(());
         }
 

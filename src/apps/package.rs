@@ -17,6 +17,7 @@ use flate2::write::GzEncoder;
 use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
 
+use crate::manifest::web::opened_path;
 use crate::manifest::{self, Manifest};
 use crate::source::Source;
 pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE};
@@ -77,6 +78,12 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 }
 
 impl Package {
+    /// Whether this version may be rolled back automatically. Only an admin may reopen a path, which this version may have
+    /// closed for its safety.
+    pub(crate) fn can_fall_back_to(&self, previous: &Self) -> bool {
+        previous.source.is_some() && opened_path(&self.manifest, &previous.manifest).is_none()
+    }
+
     /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
     pub fn with_source_name(mut self, file: &str) -> Self {

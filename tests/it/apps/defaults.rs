@@ -17,7 +17,7 @@ use crate::support::receiver::Receiver;
 use crate::support::sources::server_that_says;
 use crate::support::tasks::RARELY;
 use crate::support::timing::TIMEOUT;
-use crate::support::{call, cli, client, eventually};
+use crate::support::{call, cli, client, eventually, sinks};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut packed = Vec::new();
@@ -130,6 +130,47 @@ async fn a_path_that_a_version_opens_to_devices_is_a_new_right() {
 
     let status = ask(&owner, "POST", "app/rollback", Value::Null).await.json();
     assert_eq!(status["rolled_back"], "from 2 to 1 by hand, which lets devices call `/app/in/` again");
+}
+
+#[tokio::test]
+async fn a_version_that_closes_a_path_is_promised_no_automatic_rollback() {
+    let setup = |paths: &str| format!("fleets.meters = {{}}\n[web]\ndevices = [{paths}]\n");
+    let (vendor, _node, owner) = start_app(&setup("'/app/in/'"), "export default { fetch() {} };").await;
+
+    apply(&owner, vendor.pack_setup("2", &setup("'/app/in/'"))).await;
+    assert!(get(&owner, "app").await["on_trial_until"].is_string());
+
+    let plan = apply(&owner, vendor.pack_setup("3", &setup("'/app/in/a'"))).await;
+    assert!(plan["notes"].to_string().contains("is not rolled back by itself"), "{plan}");
+    assert_eq!(get(&owner, "app").await["on_trial_until"], Value::Null);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_late_put_replaces_the_first_but_no_value_of_another_writer() {
+    let code = "export const Door = {
+          move(me) { me.state.moved = true; me.put('latest', 'k', 1); me.put('latest', 'k', 2); },
+          look() {},
+        };";
+    let (_vendor, _node, owner) =
+        start_app("objects.Door.bucket = 'doors'\nbuckets.latest.kind = 'strong'", code).await;
+    let run = async |method| {
+        let reply = ask(&owner, "POST", "app/call", json!({ "class": "Door", "id": "a", "method": method })).await;
+        assert_eq!(reply.status, 200, "{reply:?}");
+    };
+
+    // A sink sees the row as a machine would leave it that dies before the delivery.
+    let receiver = Receiver::start().await;
+    sinks::create(&owner, "rows", &receiver.url, json!({ "buckets": ["doors"] })).await;
+    run("move").await;
+    let rows = receiver.has(2).await;
+    let undelivered = rows.iter().map(|event| &event["value"]).find(|row| row["out"].is_array()).unwrap();
+
+    for (stored, expected) in [(1, 2), (7, 7)] {
+        ask(&owner, "PUT", "kv/latest/k", json!(stored)).await;
+        ask(&owner, "PUT", "kv/doors/a", undelivered.clone()).await;
+        run("look").await;
+        assert_eq!(get(&owner, "kv/latest/k").await, expected, "after {stored}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
