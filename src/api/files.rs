@@ -227,7 +227,7 @@ async fn upload(
 
     let old = node.file_changes.version_before(&caller, &file).await;
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await?;
-    node.file_changes.record(&caller, &file, old, Some(&version));
+    node.file_changes.record(&caller, &file, old, Some(&version)).await;
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::from_version(&file, version))).into_response())
 }
@@ -254,7 +254,7 @@ async fn remove(
     let idempotency = headers::scoped_idempotency_key(&headers, Some(&caller))?;
     node.files.delete(&file, precondition(&headers)?, idempotency.as_deref()).await?;
 
-    node.file_changes.record(&caller, &file, old, None);
+    node.file_changes.record(&caller, &file, old, None).await;
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -180,7 +180,7 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
     let file = node.files.bucket(bucket).await?.file(key.clone());
     let old = node.file_changes.version_before(&visit.caller, &file).await;
     let version = node.files.begin_upload(&visit.caller, file.clone(), options).await?.receive(form.file()).await?;
-    node.file_changes.record(&visit.caller, &file, old, Some(&version));
+    node.file_changes.record(&visit.caller, &file, old, Some(&version)).await;
     node.control.audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
     Ok(())
 }

@@ -59,8 +59,14 @@ impl FileChanges {
     }
 
     /// Records a change. The file's key is left out, because it may hold a device's id.
-    pub fn record(&self, caller: &Caller, file: &FileRef, old: Option<Version>, new: Option<&Version>) {
+    pub async fn record(&self, caller: &Caller, file: &FileRef, old: Option<Version>, new: Option<&Version>) {
         let Some(old) = old.filter(|old| new.is_none_or(|new| new.sha256 != old.sha256)) else { return };
+
+        // A retry with its idempotency key succeeds without a change.
+        if self.files.current_version(file).await.is_ok_and(|current| current.as_ref() == Some(&old)) {
+            return;
+        }
+
         let bucket = file.bucket_name();
         if !self.has_room(bucket) {
             return;

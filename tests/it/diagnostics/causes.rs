@@ -129,14 +129,15 @@ async fn a_sink_whose_receiver_has_moved_is_a_problem_with_its_error() {
 async fn a_program_that_replaces_the_file_of_a_fleet_is_among_the_latest_changes() {
     let (_vendor, node, owner) = start_app(SETUP, CODE).await;
     let pipeline = node.client("pipeline", &["data"]).await;
-    for size in [2048, 2048, 50] {
-        assert_eq!(call(&pipeline, "PUT", "/v1/files/firmware/pl4nted", &[], vec![0; size]).await.status, 200);
+    for (size, key) in [(100, "retried"), (2048, "first"), (100, "retried"), (2048, "same"), (50, "last")] {
+        let reply = call(&pipeline, "PUT", "/v1/files/firmware/pl4nted", &[("idempotency-key", key)], vec![0; size]);
+        assert_eq!(reply.await.status, 200);
     }
 
     let entry = "pipeline: replaces a file of 2.0 KiB in bucket `firmware` with one of 50 B";
     eventually(entry, async || get(&owner, "timeline").await.to_string().contains(entry).then_some(())).await;
     let (section, _) = report(&node).await;
-    assert!(section.contains(entry) && section.matches("replaces a file").count() == 1, "{section}");
+    assert!(section.contains(entry) && section.matches("replaces a file of 2.0 KiB").count() == 1, "{section}");
 }
 
 /// The report never blames a change whose action is `create`.
