@@ -100,6 +100,13 @@ fn is_rule(fields: &Fields) -> bool {
     values(fields).next().is_some() && values(fields).all(is_line)
 }
 
+/// Whether a row is the count that database shells print below a result, such as `(20 rows affected)`.
+fn is_row_count(fields: &Fields) -> bool {
+    let inner = fields.get(0).and_then(|first| first.trim().strip_prefix('(')?.strip_suffix(')'));
+    let Some((count, unit)) = inner.and_then(|inner| inner.split_once(' ')) else { return false };
+    count.parse::<u64>().is_ok() && unit.starts_with(char::is_alphabetic) && values(fields).count() == 1
+}
+
 #[derive(Default)]
 struct FirstFields {
     rows: u64,
@@ -236,7 +243,7 @@ impl<R: BufRead> Body<R> {
 
     /// Compares the row with those above it. Only a row of data becomes part of that comparison.
     fn doubt_of_shape(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
-        self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
+        self.is_in_footer = self.is_in_footer || is_row_count(&self.current) || self.begins_footer(row, columns)?;
         if self.is_in_footer {
             return Ok(Some(Doubt::Footer));
         }
@@ -255,7 +262,9 @@ impl<R: BufRead> Body<R> {
         let is_sparse = values(&self.current).count() < self.fewest_values.min(columns);
         let is_unusual = self.first_fields.is_unusual(first);
         if !names_total(first) {
-            return Ok(is_sparse && is_unusual);
+            // No row of one column can be sparse. There the second sign is a sentence at the end of a list of ids.
+            let is_sentence_below_ids = columns == 1 && first.contains(' ') && !self.first_fields.some_lack_digits;
+            return Ok(is_unusual && (is_sparse || (is_sentence_below_ids && self.read_ahead(0)?.is_none())));
         }
         Ok(is_sparse || is_unusual || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
     }

@@ -121,6 +121,17 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
 }
 
 #[test]
+fn a_footer_below_one_column_is_rejected() {
+    for (values, last) in [("Bonn\nEssen\nUlm", "(3 rows affected)"), ("a1\na2\na3", "3 rows selected.")] {
+        let rows = csv(format!("id\n{values}\n\n{last}\n").as_bytes()).unwrap();
+        assert!(rows.len() == 4 && rows[3].contains("a footer;"), "{rows:?}");
+    }
+
+    let rows = csv(b"city\nBonn\nEssen\nUlm\nNew York\n").unwrap();
+    assert!(rows.iter().all(|row| row.contains("={")), "{rows:?}");
+}
+
+#[test]
 fn rows_are_found_inside_an_object() {
     let json = |text: &str, key| imported(text, shape(Format::Ndjson, key));
     let answer = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
