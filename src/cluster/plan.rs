@@ -243,11 +243,16 @@ impl Ring {
             None => Ok(()),
             // It would not learn of its removal and would keep serving its partitions. A running node should leave
             // instead.
-            Some(MayReturn::IsUp) => Err(NodeError::StillUp(node)),
+            Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
-            Some(why) => Err(NodeError::MayReturn { node, why }),
+            Some(why) => Err(NodeError::MayReturn { name: self.name_of(node), why }),
         }
+    }
+
+    /// What a command calls this node: its name, or its number once it is no member.
+    fn name_of(&self, node: NodeId) -> String {
+        self.control.state().members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     /// Whether the newest line in its black boxes is old. This works even if this node has only just started.
@@ -261,7 +266,9 @@ impl Ring {
     /// up or has been down for long may be replaced: others get all its data before it goes.
     pub(crate) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(old) {
-            Some(why) if !gone_for_good && is_expected(why) => Err(NodeError::MayReturn { node: old, why }),
+            Some(why) if !gone_for_good && is_expected(why) => {
+                Err(NodeError::MayReturn { name: self.name_of(old), why })
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -317,7 +324,7 @@ impl Ring {
     pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
         let live = self.cluster.live().into_iter().filter(|node| state.member(*node).is_some()).collect();
-        self.control.group.may_remove(node, &live).map_err(NodeError::FewVoters)
+        self.control.group.may_remove(&state, node, &live).map_err(NodeError::FewVoters)
     }
 
     fn part_of(&self, node: NodeId) -> Result<MemberChange, NodeError> {

@@ -235,9 +235,9 @@ impl SinkService {
         // Outboxes come first, because their versions move to the log.
         let mut open = self.count_outboxes(&fed.bucket).await?;
         for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
-            let SinkResponse::Open(count, up) = answer else { return Err(not_told(node)) };
+            let SinkResponse::Open(count, up) = answer else { return Err(self.unavailable(node)) };
             if up != self.members_up() {
-                return Err(not_told(node));
+                return Err(self.unavailable(node));
             }
             open += count;
         }
@@ -290,6 +290,11 @@ impl SinkService {
             Some(Response::Sink(answer)) => *answer,
             _ => SinkResponse::NotNow,
         }
+    }
+
+    fn unavailable(&self, node: NodeId) -> NodeError {
+        let machine = self.control.state().machine_label(node);
+        NodeError::PeerUnavailable { machine, why: "it cannot read or save its part of the change log now" }
     }
 
     async fn ask_all(&self, request: SinkRequest) -> Vec<(NodeId, SinkResponse)> {
@@ -353,8 +358,4 @@ impl SinkService {
         }
         false
     }
-}
-
-fn not_told(node: NodeId) -> NodeError {
-    NodeError::PeerUnavailable { node, why: "it cannot read or save its part of the change log now" }
 }

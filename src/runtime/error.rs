@@ -135,12 +135,12 @@ pub enum NodeError {
     FewVoters(String),
     /// A node that is up must leave instead of being removed.
     #[error(
-        "machine {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
+        "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
-    StillUp(NodeId),
+    StillUp(String),
     /// The node is not removed, because it may return soon and a removed node can never rejoin.
-    #[error("{}; nothing was changed; {}", describe_may_return(*node, *why), removal_advice(*node, *why))]
-    MayReturn { node: NodeId, why: MayReturn },
+    #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why))]
+    MayReturn { name: String, why: MayReturn },
     #[error("{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed")]
     NoQuorum { wanted: u8, owners: u8 },
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
@@ -183,8 +183,8 @@ pub enum NodeError {
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },
     /// A request to another node got no usable response.
-    #[error("machine {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
-    PeerUnavailable { node: NodeId, why: &'static str },
+    #[error("{machine} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
+    PeerUnavailable { machine: String, why: &'static str },
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
     OtherSite(String),
@@ -271,14 +271,16 @@ fn describe_refusal(refused: &Refused) -> String {
     }
 }
 
-fn describe_may_return(node: NodeId, why: MayReturn) -> String {
+fn describe_may_return(name: &str, why: MayReturn) -> String {
     match why {
-        MayReturn::IsUp => format!("machine {node} is up"),
-        MayReturn::Restarts => format!("machine {node} is restarting"),
-        MayReturn::WasThere { ago_ms } => format!("machine {node} was there {} ago and may come back", lasting(ago_ms)),
+        MayReturn::IsUp => format!("machine `{name}` is up"),
+        MayReturn::Restarts => format!("machine `{name}` is restarting"),
+        MayReturn::WasThere { ago_ms } => {
+            format!("machine `{name}` was there {} ago and may come back", lasting(ago_ms))
+        }
         MayReturn::TooEarly { watched_ms } => {
             format!(
-                "machine {node} may still come back: this machine has waited for it for only {}",
+                "machine `{name}` may still come back: this machine has waited for it for only {}",
                 lasting(watched_ms)
             )
         }
@@ -286,17 +288,17 @@ fn describe_may_return(node: NodeId, why: MayReturn) -> String {
 }
 
 /// The advice for a node that should not be removed yet.
-fn removal_advice(node: NodeId, why: MayReturn) -> String {
+fn removal_advice(name: &str, why: MayReturn) -> String {
     match why {
         MayReturn::IsUp | MayReturn::Restarts => {
             format!(
-                "wait until it is back; then `ringfort leave {node}` lets it go with nothing lost; if it never \
+                "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if it never \
                  comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
                  `\"gone_for_good\": true`"
             )
         }
         MayReturn::WasThere { .. } | MayReturn::TooEarly { .. } => format!(
-            "start it again, or let a new machine take its place (`ringfort replace {node}`); if you know that it \
+            "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that it \
              never comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
              `\"gone_for_good\": true`"
         ),

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use crate::group::{Group, Inner};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_proto::control::State;
 use ringfort_proto::control::voters;
 use ringfort_proto::control::voters::{Candidate, Change, Present};
 
@@ -44,10 +45,10 @@ impl Group {
     }
 
     /// Checks that the control group allows removing a node. The error explains the vote count.
-    pub fn may_remove(&self, node: NodeId, live: &BTreeSet<NodeId>) -> Result<(), String> {
+    pub fn may_remove(&self, state: &State, node: NodeId, live: &BTreeSet<NodeId>) -> Result<(), String> {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
         let down = voters.iter().filter(|voter| **voter != self.0.me && !live.contains(voter)).copied().collect();
-        voters::may_remove(node, &voters, &down)
+        voters::may_remove(state, node, &voters, &down)
     }
 }
 

@@ -177,7 +177,8 @@ impl LastMinutes {
             Err(why) => why,
         };
         let last = self.last_of(node, why).await;
-        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::PeerUnavailable { node, why })
+        let machine = self.control.state().machine_label(node);
+        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::PeerUnavailable { machine, why })
     }
 
     /// `None` if no node that answers has data of `node`.

@@ -152,8 +152,14 @@ impl Queues {
                 if next.is_none() && self.store.gaps().all().iter().any(|gap| gap.in_bucket(queue.id).is_some()) {
                     return Err(NodeError::Corrupt { detail: "the queue has lost keys".to_owned() });
                 }
-                let why = "it cannot count its part of the queue now";
-                shares.entry(next.ok_or(NodeError::PeerUnavailable { node, why })?).or_default().insert(partition);
+                let Some(next) = next else {
+                    let machine = view.state.machine_label(node);
+                    return Err(NodeError::PeerUnavailable {
+                        machine,
+                        why: "it cannot count its part of the queue now",
+                    });
+                };
+                shares.entry(next).or_default().insert(partition);
             }
         }
 

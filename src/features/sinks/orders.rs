@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::balance::parse_id;
 use super::view::{Affected, ParkedView};
-use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
+use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::{EntryId, Segment, SinkId};
@@ -104,7 +104,7 @@ impl SinkService {
             Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
         };
         for (node, answer) in self.ask_all(request).await {
-            let SinkResponse::Parked(some) = answer else { return Err(not_told(node)) };
+            let SinkResponse::Parked(some) = answer else { return Err(self.unavailable(node)) };
             all.extend(some);
         }
         Ok(all.into_iter().take(limit).collect())

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::view::{BatchView, Refusal};
-use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
+use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
@@ -146,7 +146,7 @@ impl SinkService {
                 let why = "a machine that held a part of this batch is down or has restarted; those events come again";
                 return Err(Reason::Conflict.because(why).into());
             }
-            if answer == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) }
+            if answer == SinkResponse::Done { Ok(()) } else { Err(self.unavailable(node)) }
         })
     }
 
@@ -193,7 +193,9 @@ impl SinkService {
         let keys: Vec<_> = keys.iter().map(of_log).collect::<Option<_>>().ok_or(NodeError::Busy)?;
         let withhold = |(node, lease)| {
             let request = SinkRequest::Withhold { sink: name.to_owned(), lease, keys: keys.clone() };
-            async move { if self.ask(node, request).await == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) } }
+            async move {
+                if self.ask(node, request).await == SinkResponse::Done { Ok(()) } else { Err(self.unavailable(node)) }
+            }
         };
         join_all(leases_of(batch)?.into_iter().map(withhold)).await.into_iter().collect()
     }

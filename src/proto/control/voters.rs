@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::State;
 use ringfort_base::id::NodeId;
 
 /// The number of voters, once the cluster has this many members.
@@ -133,20 +134,26 @@ impl Choice<'_> {
 }
 
 /// Checks that the group keeps a majority without this voter while others are down. The error explains the numbers.
-pub fn may_remove(node: NodeId, voters: &BTreeSet<NodeId>, down: &BTreeSet<NodeId>) -> Result<(), String> {
+pub fn may_remove(
+    state: &State,
+    node: NodeId,
+    voters: &BTreeSet<NodeId>,
+    down: &BTreeSet<NodeId>,
+) -> Result<(), String> {
     let left = voters.iter().filter(|voter| **voter != node && !down.contains(voter)).count();
     let needed = voters.len() / 2 + 1;
     let gone: Vec<_> = voters.iter().filter(|voter| **voter != node && down.contains(voter)).collect();
     if !voters.contains(&node) || voters.len() == 1 || gone.is_empty() || left >= needed {
         return Ok(());
     }
-    let gone: Vec<_> = gone.into_iter().map(ToString::to_string).collect();
+
+    let gone: Vec<_> = gone.into_iter().map(|voter| state.machine_label(*voter)).collect();
+    let gone = gone.join(" and ");
     Err(format!(
-        "machine {node} is one of {} voters of the control group, and machine {} is down: without it {left} would be left of \
-         the {needed} that a change needs; nothing was changed; bring machine {} back first, or wait until it is replaced",
+        "{} is one of {} voters of the control group, and {gone} is down: without it {left} would be left of the \
+         {needed} that a change needs; nothing was changed; bring {gone} back first, or wait until it is replaced",
+        state.machine_label(node),
         voters.len(),
-        gone.join(" and machine "),
-        gone.join(" and machine "),
     ))
 }
 

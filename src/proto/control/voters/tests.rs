@@ -91,12 +91,16 @@ fn with_two_members_left_the_leader_votes_alone() {
 
 #[test]
 fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
-    let refused = may_remove(NodeId(2), &ids(&[1, 2, 3]), &ids(&[3])).unwrap_err();
+    let refused = may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3])).unwrap_err();
     assert!(refused.contains("machine 2 is one of 3 voters") && refused.contains("machine 3 is down"), "{refused}");
     assert!(refused.contains("1 would be left of the 2 that a change needs"), "{refused}");
-    assert_eq!(may_remove(NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])), Ok(()), "the one that is down may go");
-    assert_eq!(may_remove(NodeId(2), &ids(&[1, 2, 3]), &ids(&[])), Ok(()));
-    assert_eq!(may_remove(NodeId(4), &ids(&[1, 2, 3]), &ids(&[3])), Ok(()), "it has no vote");
+    assert_eq!(
+        may_remove(&State::default(), NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])),
+        Ok(()),
+        "the one that is down may go"
+    );
+    assert_eq!(may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[])), Ok(()));
+    assert_eq!(may_remove(&State::default(), NodeId(4), &ids(&[1, 2, 3]), &ids(&[3])), Ok(()), "it has no vote");
 }
 
 #[test]
