@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::apps::{Vendor, apply, set};
@@ -36,6 +37,9 @@ export default {
   },
 };
 "#;
+/// A headless browser never hides a tab by itself.
+const SET_HIDDEN: &str = "Object.defineProperty(document, 'hidden', { value: arguments[0], configurable: true });
+    document.dispatchEvent(new Event('visibilitychange'))";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_react_app_keeps_its_deep_links_and_the_scripts_of_an_older_tab() {
@@ -180,9 +184,68 @@ async fn the_page_of_a_new_app_shows_each_reading_as_it_arrives() {
     inspector.state(&browser, "new-app").await;
     inspector.done("new-app");
 
+    a_reading_keeps_the_selection(&cluster, &browser).await;
+    a_hidden_tab_catches_up_when_it_is_shown(&cluster, &browser).await;
+    expired_readings_vanish(&cluster, &browser).await;
+
+    cluster.signal(0, Signal::STOP);
+    browser.shows("Not updated since").await;
+    cluster.signal(0, Signal::CONT);
+    browser.shows("Live").await;
+
     // As from another tab. The stream ends, and the page leads to the sign-in by itself.
     browser.run("fetch('/_ringfort/sign-out', { method: 'POST' })", &[]).await;
     browser.until("the sign-in", "return location.pathname === '/sign-in'").await;
+}
+
+async fn a_reading_keeps_the_selection(cluster: &Cluster, browser: &Browser) {
+    const SELECT: &str = "const name = document.querySelector('#sensors li:last-child').firstChild;
+        getSelection().setBaseAndExtent(name, 0, name, 4)";
+    put_latest(cluster, "hall", 1).await;
+    browser.shows("hall: 1 °C").await;
+    browser.run(SELECT, &[]).await;
+
+    put_latest(cluster, "hall", 2).await;
+    browser.shows("hall: 2 °C").await;
+    assert_eq!(browser.run("return String(getSelection())", &[]).await, "hall");
+}
+
+async fn a_hidden_tab_catches_up_when_it_is_shown(cluster: &Cluster, browser: &Browser) {
+    const COUNT_CLOSES: &str = "const { close } = EventSource.prototype;
+        window.closes = 0;
+        EventSource.prototype.close = function () { closes += 1; close.call(this); }";
+    browser.run(COUNT_CLOSES, &[]).await;
+    browser.run(SET_HIDDEN, &[true.into()]).await;
+    assert_eq!(browser.run("return closes", &[]).await, 1);
+
+    put_latest(cluster, "hall", 3).await;
+    browser.run(SET_HIDDEN, &[false.into()]).await;
+    browser.shows("hall: 3 °C").await;
+    assert_eq!(browser.run("return String(getSelection())", &[]).await, "hall");
+}
+
+/// Only the browser's clock moves, so the node still lists the readings afterwards.
+async fn expired_readings_vanish(cluster: &Cluster, browser: &Browser) {
+    const SKIP_TWO_HOURS: &str = "const { now } = Date; Date.now = () => now() + 7_200_000";
+    put_latest(cluster, "yard?ttl=1h", 4).await;
+    browser.shows("yard: 4 °C").await;
+    browser.run(SKIP_TWO_HOURS, &[]).await;
+    browser.until("the expiry of a change", "return !document.body.innerText.includes('yard')").await;
+
+    for is_hidden in [true, false] {
+        browser.run(SET_HIDDEN, &[is_hidden.into()]).await;
+    }
+    browser.shows("yard: 4 °C").await;
+    browser.run(SKIP_TWO_HOURS, &[]).await;
+    browser.until("the expiry of a listed key", "return !document.body.innerText.includes('yard')").await;
+    browser.shows("hall: 3 °C").await;
+}
+
+async fn put_latest(cluster: &Cluster, key_and_query: &str, celsius: u8) {
+    let path = format!("/v1/kv/latest/{key_and_query}");
+    let reading = json!({ "celsius": celsius, "at": "2027-01-01T08:00:00Z" }).to_string();
+    let stored = call(&cluster.client(0), "PUT", &path, &[("content-type", "application/json")], reading).await;
+    assert_eq!(stored.status, 200, "{stored:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,8 +7,11 @@ export default {
     const route = `${request.method} ${url.pathname}`;
 
     if (ctx.user && route === "GET /app/live") return ctx.live("latest", "");
-    if (ctx.user && route === "GET /app/latest")
-      return Response.json(await ctx.list("latest", { after: url.searchParams.get("after") }));
+    if (ctx.user && route === "GET /app/latest") {
+      // Unlike `ctx.list`, the HTTP API says when each value expires.
+      const after = encodeURIComponent(url.searchParams.get("after") ?? "");
+      return ctx.request("GET", `/v1/kv/latest?values=true&after=${after}`);
+    }
 
     if (!ctx.device) return new Response("only devices may call this path\n", { status: 403 });
     const { id } = ctx.device;

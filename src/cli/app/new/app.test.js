@@ -11,7 +11,14 @@ export default {
     const { last } = await (await sensor.fetch("/app/")).json();
     t.equal(last.celsius, 21.5);
 
-    const { entries } = await (await t.user("staff").fetch("/app/latest")).json();
-    t.equal(entries[0].value, last);
+    const { keys } = await (await t.user("staff").fetch("/app/latest")).json();
+    t.equal(keys[0].value, last);
+  },
+
+  async "the page learns when a reading expires"(t) {
+    await t.ctx.put("latest", "s-1", { celsius: 21.5 }, { ttl: "1h" });
+
+    const { keys } = await (await t.user("staff").fetch("/app/latest")).json();
+    t.ok(keys[0].expires_in_ms > 0);
   },
 };
