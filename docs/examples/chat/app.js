@@ -19,6 +19,8 @@ const NAME_LENGTH_MAX = 128;
 // A page of the longest messages fits into one response.
 const TEXT_LENGTH_MAX = 2000;
 const PAGE_SIZE = 100;
+// The longest page of a list. A cluster has no more users than this.
+const PEOPLE_PAGE_SIZE = 1000;
 // Pages renew it every 10 s.
 const PRESENCE_TTL = "30s";
 const PASS_TTL_MS = 24 * 3_600_000;
@@ -31,6 +33,8 @@ const REFUSALS = /** @type {const} */ ({
   bad_pass: [403, "This guest pass is invalid or has expired."],
   not_found: [404, "There is nothing at this address."],
   unknown_user: [404, "No user of this name has opened the chat yet."],
+  ambiguous_user: [409, "Several users have this name. Type its capitals exactly."],
+  other_user: [409, "Another user has signed in in this browser. Reload the page to continue as that user."],
   taken: [409, "This room exists. Ask a member to add you."],
   full: [409, "This room is full."],
   old_epoch: [409, "The members have changed. Connect again."],
@@ -80,10 +84,14 @@ export const Room = {
   /** @type {(me: Me, call: { by: string, id: string }) => {} | Refusal} */
   remove(me, { by, id }) {
     if (by !== me.state.owner || id === by) return { refused: "not_owner" };
-    if (!findMember(me, id)) return {};
+    const removed = findMember(me, id);
+    if (!removed) return {};
 
     // Their guests go too, because a member knows those passes.
     me.state.members = me.state.members.filter((member) => member.id !== id && member.host !== id);
+
+    // The value stays the same, but its new time changes the stamp of the user's rooms.
+    if (!removed.host) me.put("joined", `${id}/${me.id}`, me.id);
 
     // This is the last write that open streams get. Only members can open one for the next epoch.
     announceMembers(me);
@@ -157,9 +165,10 @@ const USER_ACTIONS = {
     const { name } = await readJson(request);
     if (!isText(name, NAME_LENGTH_MAX)) return refuse("invalid");
 
-    const person = await ctx.get("people", name);
-    if (!person) return refuse("unknown_user");
-    return respond(await ctx.call("Room", roomId, "add", { by, member: { id: person.value, name } }));
+    const [member, namesake] = await findPeople(ctx, name.trim());
+    if (!member) return refuse("unknown_user");
+    if (namesake) return refuse("ambiguous_user");
+    return respond(await ctx.call("Room", roomId, "add", { by, member }));
   },
 
   async "DELETE members"(ctx, { query, roomId, by }) {
@@ -172,7 +181,7 @@ const USER_ACTIONS = {
     const { name } = await readJson(request);
     if (!isText(name, NAME_LENGTH_MAX)) return refuse("invalid");
 
-    const member = { id: crypto.randomUUID(), name, host: by };
+    const member = { id: crypto.randomUUID(), name: name.trim(), host: by };
     const pass = await signPass(ctx, roomId, member.id);
     return respond({ pass, ...(await ctx.call("Room", roomId, "add", { by, member })) });
   },
@@ -181,26 +190,41 @@ const USER_ACTIONS = {
 /** @type {Ringfort.App} */
 export default {
   async fetch(request, ctx) {
-    const { pathname, searchParams: query } = new URL(request.url);
+    const response = await route(request, ctx);
 
-    if (pathname.startsWith("/app/guest/")) {
-      const guest = await verifyPass(ctx, query.get("pass") ?? "");
-      if (!guest) return refuse("bad_pass");
-
-      const action = pathname.slice("/app/guest/".length);
-      return enter(ctx, GUEST_ACTIONS[`${request.method} ${action}`], { request, query, ...guest });
-    }
-
-    if (!ctx.user) return refuse("not_user");
-    const user = { id: ctx.user.id, name: ctx.user.name };
-    if (request.method === "POST" && pathname === "/app/me") return register(ctx, user);
-
-    const [, roomId, action] = pathname.match(/^\/app\/rooms\/([^/]+)(?:\/(\w+))?$/) ?? [];
-    if (!isId(roomId)) return refuse("not_found");
-    if (request.method === "PUT" && !action) return respond(await ctx.call("Room", roomId, "create", user));
-    return enter(ctx, USER_ACTIONS[`${request.method} ${action}`], { request, query, roomId, by: user.id });
+    // A person has followed a link, such as that of an attachment.
+    const isNavigation = request.headers.get("accept")?.includes("text/html");
+    return isNavigation && !response.ok ? toPage(response) : response;
   },
 };
+
+/** @type {(request: Request, ctx: Ringfort.Context) => Promise<Response>} */
+async function route(request, ctx) {
+  const { pathname, searchParams: query } = new URL(request.url);
+
+  if (pathname.startsWith("/app/guest/")) {
+    const guest = await verifyPass(ctx, query.get("pass") ?? "");
+    if (!guest) return refuse("bad_pass");
+
+    const action = pathname.slice("/app/guest/".length);
+    return enter(ctx, GUEST_ACTIONS[`${request.method} ${action}`], { request, query, ...guest });
+  }
+
+  if (!ctx.user) return refuse("not_user");
+  const user = { id: ctx.user.id, name: ctx.user.name };
+  // All tabs of a browser share one cookie, so a page names the user whom it shows.
+  if (query.has("user") && query.get("user") !== user.id) return refuse("other_user");
+
+  if (request.method === "POST" && pathname === "/app/me") return register(ctx, user);
+  if (request.method === "GET" && pathname === "/app/rooms") {
+    return Response.json(await listRooms(ctx, user.id, query.get("stamp")));
+  }
+
+  const [, roomId, action] = pathname.match(/^\/app\/rooms\/([^/]+)(?:\/(\w+))?$/) ?? [];
+  if (!isId(roomId)) return refuse("not_found");
+  if (request.method === "PUT" && !action) return respond(await ctx.call("Room", roomId, "create", user));
+  return enter(ctx, USER_ACTIONS[`${request.method} ${action}`], { request, query, roomId, by: user.id });
+}
 
 /**
  * Runs an action if its caller is a member.
@@ -222,10 +246,41 @@ async function register(ctx, user) {
   const known = await ctx.get("people", user.name);
   if (known?.value !== user.id) await ctx.put("people", user.name, user.id);
 
-  const { entries } = await ctx.list("joined", { prefix: `${user.id}/`, limit: PAGE_SIZE });
+  return Response.json({ ...user, ...(await listRooms(ctx, user.id, null)) });
+}
+
+/**
+ * Pages poll this, so it calls the rooms only if the user has joined or left one since `knownStamp`.
+ * @type {(ctx: Ringfort.Context, userId: string, knownStamp: string | null) => Promise<Chat.RoomList>}
+ */
+async function listRooms(ctx, userId, knownStamp) {
+  const { entries } = await ctx.list("joined", { prefix: `${userId}/`, limit: PAGE_SIZE });
+  const stamp = toHex(await crypto.subtle.digest("SHA-256", new TextEncoder().encode(JSON.stringify(entries))));
+  if (stamp === knownStamp) return { stamp };
+
   const joined = entries.map((entry) => String(entry.value));
-  const states = await Promise.all(joined.map((roomId) => ctx.call("Room", roomId, "read", user.id)));
-  return Response.json({ ...user, rooms: joined.filter((_roomId, index) => states[index]) });
+  const states = await Promise.all(joined.map((roomId) => ctx.call("Room", roomId, "read", userId)));
+  return { stamp, rooms: joined.filter((_roomId, index) => states[index]) };
+}
+
+/**
+ * Returns the user of exactly this name, or else all whose names differ from it only in capitals.
+ * @type {(ctx: Ringfort.Context, name: string) => Promise<Chat.Member[]>}
+ */
+async function findPeople(ctx, name) {
+  const exact = await ctx.get("people", name);
+  if (exact) return [{ id: String(exact.value), name }];
+
+  const found = [];
+  /** @type {Ringfort.ListOptions} */
+  const range = { limit: PEOPLE_PAGE_SIZE };
+  do {
+    const { entries, next } = await ctx.list("people", range);
+    found.push(...entries.filter(({ key }) => key.toLowerCase() === name.toLowerCase()));
+    range.after = next;
+  } while (range.after);
+
+  return found.map(({ key, value }) => ({ id: String(value), name: key }));
 }
 
 /** @type {(ctx: Ringfort.Context, visit: Visit, draft: Chat.Draft) => Promise<Response>} */
@@ -328,6 +383,17 @@ function respond(result) {
 function refuse(code) {
   const [status, detail] = REFUSALS[code];
   return Response.json({ code, detail }, { status });
+}
+
+/**
+ * `detail` is one of `REFUSALS`, so it needs no escaping.
+ * @type {(refusal: Response) => Promise<Response>}
+ */
+async function toPage(refusal) {
+  const { detail = "The chat is busy. Try again." } = await refusal.json();
+  const html = `<!doctype html><html lang="en"><meta name="viewport" content="width=device-width" /><title>Chat</title>
+    <link rel="stylesheet" href="/widget/chat.css" /><main><p>${detail}</p><a href="/">Back to the chat</a></main>`;
+  return new Response(html, { status: refusal.status, headers: { "content-type": "text/html; charset=utf-8" } });
 }
 
 /**

@@ -87,6 +87,51 @@ export default {
     t.equal(await send(pass), 403);
   },
 
+  async "a page cannot act for another user than it shows"(t) {
+    const { owner, driver, driverId } = await createRoom(t);
+    const message = { id: "1", text: "hello" };
+
+    t.equal((await json(post(owner, `${ROOM}/messages?user=${driverId}`, message))).code, "other_user");
+    t.equal(await status(owner.fetch(`/app/rooms/yard?user=${driverId}`, { method: "PUT" })), 409);
+    t.equal(await json(post(driver, `${ROOM}/messages?user=${driverId}`, message)), { number: 1 });
+  },
+
+  async "the list of rooms comes again only after a change"(t) {
+    const { owner, driver, driverId } = await createRoom(t);
+    /** @type {(stamp: string) => Promise<Chat.RoomList>} */
+    const list = (stamp) => json(driver.fetch(`/app/rooms?stamp=${stamp}`));
+
+    const { stamp, rooms } = await list("");
+    t.equal(rooms, ["depot"]);
+    t.equal(await list(stamp), { stamp });
+
+    await owner.fetch(`${ROOM}/members?id=${driverId}`, { method: "DELETE" });
+    t.equal(await t.until(async () => (await list(stamp)).rooms), []);
+  },
+
+  async "blanks and capitals do not hide a user"(t) {
+    const { owner } = await createRoom(t);
+    for (const name of ["Clerk", "porter", "Porter"]) await post(t.user(name), "/app/me");
+
+    for (const name of [" cLERK ", "Porter "]) t.equal(await status(post(owner, `${ROOM}/members`, { name })), 200);
+    t.equal((await json(post(owner, `${ROOM}/members`, { name: "PORTER" }))).code, "ambiguous_user");
+    await post(owner, `${ROOM}/guests`, { name: " customer " });
+
+    /** @type {Chat.Room} */
+    const { members } = await json(owner.fetch(`${ROOM}/state`));
+    const names = members.map(({ name }) => name);
+    t.equal(names, ["owner", "driver", "Clerk", "Porter", "customer"]);
+  },
+
+  async "a refused link leads to a page"(t) {
+    await createRoom(t);
+    const link = `${ROOM}/attachments?file=1&name=plan.txt`;
+
+    const response = await t.user("outsider").fetch(link, { headers: { accept: "text/html" } });
+    t.equal([response.status, response.headers.get("content-type")], [403, "text/html; charset=utf-8"]);
+    t.ok((await response.text()).includes("<p>You are not a member of this room.</p>"));
+  },
+
   async "bad input is refused"(t) {
     const { owner } = await createRoom(t);
     const texts = [" ", 7, "x".repeat(2001), "\ud800"].map((text) => JSON.stringify({ id: "1", text, name: text }));

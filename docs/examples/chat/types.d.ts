@@ -17,6 +17,13 @@ declare namespace Chat {
     epoch: number;
   }
 
+  interface RoomList {
+    /** Changes when the user joins or leaves a room. */
+    stamp: string;
+    /** Missing if the caller knows this stamp. */
+    rooms?: string[];
+  }
+
   interface Draft {
     /** Chosen by the sender, and the same in each resend. */
     id: string;

@@ -17,7 +17,7 @@ use crate::support::{BINARY, call, ringfort_in};
 const MARKUP: &str = "<img src=x><b>bold</b>";
 const MESSAGES: &str = "#messages p";
 
-/// Three nodes, and the owner of the room `depot` on the page of the first.
+/// A cluster, and the owner of the room `depot` on the page of its first node.
 struct Chat {
     owner: Browser,
     /// First a user, and then a guest with the widget.
@@ -36,7 +36,7 @@ fn the_chat_passes_its_own_tests() {
 /// The parts share one cluster and two browsers, because starting them takes longer than most parts do.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_nobody_else_see_each_message_once_and_in_one_order() {
-    let chat = Chat::start().await;
+    let chat = Chat::start("3").await;
 
     a_user_gets_in_only_as_a_member(&chat).await;
     a_removed_member_gets_nothing_more(&chat).await;
@@ -45,6 +45,21 @@ async fn members_and_nobody_else_see_each_message_once_and_in_one_order() {
     the_widget_leaves_a_frozen_machine(&chat).await;
     let shown = both_send_through_an_upgrade_a_rollback_and_a_kill(&chat).await;
     a_new_page_has_the_same_history(&chat, &shown).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_shows_what_is_true_and_keeps_what_is_typed() {
+    let chat = Chat::start("1").await;
+
+    a_new_member_sees_the_room_without_a_reload(&chat).await;
+    an_update_keeps_the_focus_and_the_selection(&chat).await;
+    a_phone_shows_the_message_field_and_each_error(&chat).await;
+    limits_are_shown_and_cut_nothing(&chat).await;
+    an_attachment_blocks_nothing(&chat).await;
+    a_hidden_tab_closes_its_stream(&chat).await;
+    the_page_says_since_when_its_machine_is_frozen(&chat).await;
+    unsent_text_outlasts_the_session(&chat).await;
+    a_tab_never_posts_as_another_user(&chat).await;
 }
 
 async fn a_user_gets_in_only_as_a_member(chat: &Chat) {
@@ -165,9 +180,139 @@ async fn a_new_page_has_the_same_history(chat: &Chat, shown: &[String]) {
     assert_eq!(texts(&chat.owner, MESSAGES).await, shown);
 }
 
+async fn a_new_member_sees_the_room_without_a_reload(chat: &Chat) {
+    let Chat { owner, other, .. } = chat;
+    chat.sign_in(other, "driver").await;
+    other.go(&chat.room_url()).await;
+    other.shows("You are not a member").await;
+
+    owner.fill("#user-name", "driver\n").await;
+    until_text(other, "#rooms", "depot").await;
+    until_text(other, "#status", "Connected").await;
+}
+
+async fn an_update_keeps_the_focus_and_the_selection(chat: &Chat) {
+    const MARK: &str = "document.querySelector('#members button').focus();
+        const online = document.getElementById('online').firstChild;
+        getSelection().setBaseAndExtent(online, 8, online, 18)";
+    const INVITE: &str =
+        "fetch('/app/rooms/depot/guests', { method: 'POST', body: JSON.stringify({ name: 'customer' }) })";
+    let Chat { owner, other, .. } = chat;
+    until_text(owner, "#members", "driver").await;
+    until_text(owner, "#online", "dispatcher").await;
+    owner.run(MARK, &[]).await;
+
+    other.run(INVITE, &[]).await;
+    until_text(owner, "#members", "customer").await;
+    let marked = owner.run("return [document.activeElement.ariaLabel, String(getSelection())]", &[]).await;
+    assert_eq!(marked, json!(["Remove driver", "dispatcher"]));
+}
+
+async fn a_phone_shows_the_message_field_and_each_error(chat: &Chat) {
+    let owner = &chat.owner;
+    owner.size(360, 560).await;
+    owner.until("the message field", "scrollTo(0, 0); return chat.isInView('#text')").await;
+
+    owner.fill("#user-name", "nobody\n").await;
+    owner.shows("No user of this name").await;
+    owner.until("the error", "return chat.isInView('#add [role=alert]')").await;
+    assert_eq!(value(owner, "#user-name").await, "nobody");
+    owner.size(1440, 900).await;
+}
+
+async fn limits_are_shown_and_cut_nothing(chat: &Chat) {
+    let owner = &chat.owner;
+    owner.shows("Up to 2,000 characters, or a file of 1 MiB").await;
+    owner.shows("Up to 64 of").await;
+
+    let long = "x".repeat(2001);
+    send(owner, &long).await;
+    owner.shows("Shorten it by 1.").await;
+    assert_eq!(value(owner, "#text").await, long);
+
+    let file = chat.cluster.dir.path().join("large.bin");
+    std::fs::write(&file, vec![0; 1024 * 1024 + 1]).unwrap();
+    owner.upload("#file", &file).await;
+    owner.shows("It is larger than 1 MiB").await;
+}
+
+async fn an_attachment_blocks_nothing(chat: &Chat) {
+    let owner = &chat.owner;
+    owner.run("chat.blocked = '/attachments'", &[]).await;
+    let files = ["wrong.txt", "plan.txt"].map(|name| (name, chat.cluster.dir.path().join(name)));
+    for (name, file) in &files {
+        std::fs::write(file, "gate 4").unwrap();
+        owner.upload("#file", file).await;
+        until_text(owner, "#outbox", name).await;
+    }
+    send(owner, "past the files").await;
+    until_text(owner, MESSAGES, "past the files").await;
+
+    std::fs::write(&files[1].1, "changed on disk").unwrap();
+    owner.click("#outbox button:text(Cancel)").await;
+    owner.run("chat.blocked = null", &[]).await;
+    until_text(owner, MESSAGES, "plan.txt").await;
+    assert_eq!(download(owner).await, "gate 4");
+    assert!(!owner.text().await.contains("wrong.txt"));
+}
+
+async fn a_hidden_tab_closes_its_stream(chat: &Chat) {
+    let Chat { owner, other, .. } = chat;
+    other.run("chat.setHidden(true)", &[]).await;
+    other.until("a closed stream", "return chat.stream.readyState === EventSource.CLOSED").await;
+
+    send(other, "from a hidden tab").await;
+    until_text(owner, MESSAGES, "from a hidden tab").await;
+
+    other.run("chat.setHidden(false)", &[]).await;
+    until_text(other, MESSAGES, "from a hidden tab").await;
+}
+
+async fn the_page_says_since_when_its_machine_is_frozen(chat: &Chat) {
+    let owner = &chat.owner;
+    chat.cluster.signal(0, Signal::STOP);
+    until_text(owner, "#status", "Not updated since").await;
+    until_text(owner, "#rooms-status", "Not updated since").await;
+
+    chat.cluster.signal(0, Signal::CONT);
+    owner.until("a live page", "return !document.body.innerText.includes('Not updated')").await;
+}
+
+async fn unsent_text_outlasts_the_session(chat: &Chat) {
+    let owner = &chat.owner;
+    owner.run("chat.blocked = '/depot/'", &[]).await;
+    send(owner, "while offline").await;
+    owner.upload("#file", &chat.cluster.dir.path().join("wrong.txt")).await;
+    until_text(owner, "#outbox", "wrong.txt").await;
+    owner.fill("#text", "half a thought").await;
+
+    owner.run("fetch('/_ringfort/sign-out', { method: 'POST' })", &[]).await;
+    owner.until("the sign-in", "return location.pathname === '/sign-in'").await;
+    chat.sign_in(owner, "dispatcher").await;
+    owner.go(&chat.room_url()).await;
+
+    until_text(owner, MESSAGES, "while offline").await;
+    until_text(owner, "#outbox", "Not sent: wrong.txt").await;
+    assert_eq!(value(owner, "#text").await, "half a thought");
+}
+
+async fn a_tab_never_posts_as_another_user(chat: &Chat) {
+    let Chat { owner, other, .. } = chat;
+    // As after the driver's sign-in in a second tab of the owner's browser.
+    owner.cdp("Network.setCookies", other.cdp("Network.getCookies", json!({})).await).await;
+    send(owner, "under which name").await;
+    until_text(owner, "#status", "Another user has signed in").await;
+
+    owner.go(&chat.room_url()).await;
+    until_text(owner, "#user", "driver").await;
+    send(owner, "as the driver").await;
+    until_text(owner, MESSAGES, "as the driver").await;
+    assert!(!owner.text().await.contains("under which name"));
+}
+
 impl Chat {
-    async fn start() -> Self {
-        let arguments = ["--nodes", "3", "--app", &format!("{EXAMPLES}/chat")];
+    async fn start(nodes: &str) -> Self {
+        let arguments = ["--nodes", nodes, "--app", &format!("{EXAMPLES}/chat")];
         let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), Command::new(BINARY), &arguments).await;
         let machines = serde_json::from_value(cluster.document["web_endpoints"].clone()).unwrap();
         let chat = Self { owner: Browser::start().await, other: Browser::start().await, cluster, machines };
@@ -236,6 +381,10 @@ async fn send(browser: &Browser, text: &str) {
 
 async fn texts(browser: &Browser, css: &str) -> Vec<String> {
     serde_json::from_value(browser.run("return chat.texts(arguments[0])", &[css.into()]).await).unwrap()
+}
+
+async fn value(browser: &Browser, css: &str) -> Value {
+    browser.run("return document.querySelector(arguments[0]).value", &[css.into()]).await
 }
 
 async fn until_text(browser: &Browser, css: &str, text: &str) {

@@ -7,6 +7,8 @@ let changes = 0;
 
 window.chat = {
   sent: [],
+  /** Requests fail if their URL contains this. */
+  blocked: null,
   texts: (selector) => [...root().querySelectorAll(selector)].map((element) => element.textContent),
 
   send(text) {
@@ -23,10 +25,23 @@ window.chat = {
     clearInterval(typing);
     typing = null;
   },
+
+  /** A headless browser never hides a tab by itself. */
+  setHidden(value) {
+    Object.defineProperty(document, "hidden", { value, configurable: true });
+    document.dispatchEvent(new Event("visibilitychange"));
+  },
+
+  isInView(selector) {
+    const { top, bottom, height } = root().querySelector(selector).getBoundingClientRect();
+    return height > 0 && top >= 0 && bottom <= innerHeight + 1;
+  },
 };
 
 const realFetch = window.fetch;
 window.fetch = async (url, options) => {
+  if (window.chat.blocked && url.includes(window.chat.blocked)) throw new TypeError("the network is down");
+
   const response = await realFetch(url, options);
   if (options?.method !== "POST" || !url.includes("/messages")) return response;
 

@@ -1,5 +1,7 @@
 // Follows one room through one stream, and delivers each message once and in order. After a failure it tries the next machine.
 
+import { describeOutage, fetchJson, pause, Refusal, untilVisible } from "./network.js";
+
 /**
  * @typedef {object} Listener
  * @property {(message: Chat.Message) => void} message
@@ -13,26 +15,8 @@ const SILENCE_MS = 12_000;
 // Enough for the largest attachment on a slow line.
 const UPLOAD_TIMEOUT_MS = 120_000;
 const HISTORY_STEP = 50;
-
-/** A response that a repeat would not change. */
-export class Refusal extends Error {
-  /** @param {{ code?: string, detail?: string }} problem */
-  constructor({ code, detail }) {
-    super(detail ?? "The request was refused.");
-    this.code = code;
-  }
-}
-
-/** @type {(url: string, options?: RequestInit) => Promise<any>} */
-export async function fetchJson(url, options) {
-  const response = await fetch(url, options);
-  if (response.ok) return response.json();
-
-  // The session has ended, and a reload leads to the sign-in.
-  if (response.status === 401) location.reload();
-  if (response.status >= 500 || [408, 429].includes(response.status)) throw new Error("The chat is busy. Try again.");
-  throw new Refusal(await response.json().catch(() => ({})));
-}
+// After these refusals, no request of this connection can succeed.
+const FINAL_CODES = ["not_member", "bad_pass", "other_user"];
 
 export class Connection {
   #bases;
@@ -41,16 +25,16 @@ export class Connection {
   #attempts = 0;
   /** Ends the stream and the requests at the present machine. */
   #attempt = new AbortController();
-  #isClosed = false;
+  /** @type {Refusal | null} */
+  #closedBy = null;
+  /** @type {Date | null} When the room was last known to be shown as it is. */
+  #updatedAt = null;
 
   /** The messages from `first` to just before `next` are delivered. Both are 0 until the room is known. */
   #first = 0;
   #next = 0;
   /** @type {Map<number, Chat.Message>} Messages that have overtaken an earlier one. */
   #early = new Map();
-  /** @type {Set<string>} */
-  #unconfirmed = new Set();
-  #outbox = Promise.resolve();
 
   /**
    * @param {string[]} bases The room's address at each machine.
@@ -63,17 +47,21 @@ export class Connection {
     this.#listener = listener;
   }
 
+  get isClosed() {
+    return this.#closedBy !== null;
+  }
+
   async run() {
-    while (!this.#isClosed) {
-      this.#listener.status("Connecting…");
-      const error = await this.#follow().catch((error) => error);
-      if (["not_member", "bad_pass"].includes(error.code)) {
-        this.close();
-        this.#listener.ended(
-          error.code === "not_member" && this.#next ? "You were removed from this room." : error.message,
-        );
-        return;
-      }
+    this.#listener.status("Connecting…");
+
+    for (await untilVisible(); !this.isClosed; await untilVisible()) {
+      const stream = new AbortController();
+      await this.#follow(AbortSignal.any([stream.signal, this.#attempt.signal])).catch(() => stream.abort());
+      if (this.isClosed) return;
+
+      this.#listener.status(describeOutage(this.#updatedAt));
+      // The machine has not failed, and an upload to it goes on.
+      if (document.hidden) continue;
 
       this.#attempt.abort();
       this.#attempt = new AbortController();
@@ -82,9 +70,14 @@ export class Connection {
     }
   }
 
-  close() {
-    this.#isClosed = true;
+  /** All later requests throw the refusal. */
+  close(refusal = new Refusal({ code: "closed", detail: "The room is closed." })) {
+    if (this.isClosed) return;
+    this.#closedBy = refusal;
     this.#attempt.abort();
+
+    const isRemoved = refusal.code === "not_member" && this.#next > 0;
+    this.#listener.ended(isRemoved ? "You were removed from this room." : refusal.message);
   }
 
   /** @type {(action: string, query?: Record<string, string>) => string} */
@@ -93,57 +86,54 @@ export class Connection {
     return `${base}/${action}?${new URLSearchParams({ ...query, ...this.#credentials })}`;
   }
 
-  /** @type {(method: string, action: string, query?: Record<string, string>, body?: object) => Promise<any>} */
-  request(method, action, query, body) {
-    const isUpload = body instanceof File;
-    const timeout = AbortSignal.timeout(isUpload ? UPLOAD_TIMEOUT_MS : SILENCE_MS);
-    const signal = AbortSignal.any([this.#attempt.signal, timeout]);
-    return fetchJson(this.url(action, query), { method, signal, body: isUpload ? body : JSON.stringify(body) });
+  /**
+   * @param {string} method
+   * @param {string} action
+   * @param {{ query?: Record<string, string>, body?: object, signal?: AbortSignal }} options
+   * @returns {Promise<any>}
+   */
+  async request(method, action, { query, body, signal } = {}) {
+    if (this.#closedBy) throw this.#closedBy;
+
+    const isUpload = body instanceof ArrayBuffer;
+    const signals = [this.#attempt.signal, AbortSignal.timeout(isUpload ? UPLOAD_TIMEOUT_MS : SILENCE_MS)];
+    if (signal) signals.push(signal);
+
+    try {
+      const options = { method, signal: AbortSignal.any(signals), body: isUpload ? body : JSON.stringify(body) };
+      return await fetchJson(this.url(action, query), options);
+    } catch (error) {
+      if (error instanceof Refusal && FINAL_CODES.includes(error.code)) this.close(error);
+      throw error;
+    }
   }
 
   /**
-   * Sends after all earlier messages, and repeats until the room has taken or refused it.
-   * @param {string | File} content
+   * No message that is sent from now on gets a lower number.
+   * @returns {Promise<number>}
    */
-  send(content) {
-    const sent = this.#outbox.then(() => this.#post(content));
-    this.#outbox = sent.catch(() => {});
-    return sent;
+  async nextNumber() {
+    return this.#next || (await this.request("GET", "state")).count + 1;
+  }
+
+  /** @type {(from: number) => Promise<Chat.Message[]>} */
+  history(from) {
+    return this.request("GET", "messages", { query: { from: String(from) } });
   }
 
   /** Returns some messages before the first delivered one. */
   async earlier() {
     const from = Math.max(1, this.#first - HISTORY_STEP);
-    const messages = (await this.#history(from)).filter(({ number }) => number < this.#first);
+    const messages = (await this.history(from)).filter(({ number }) => number < this.#first);
     this.#first = Math.min(this.#first, from);
     return messages;
   }
 
-  /** @param {string | File} content */
-  async #post(content) {
-    // `randomUUID` is missing on a page without HTTPS.
-    const id = crypto.getRandomValues(new Uint32Array(4)).join("-");
-    this.#unconfirmed.add(id);
-
-    for (let isResend = false; !this.#isClosed; isResend = true) {
-      try {
-        // The room remembers an id for minutes, but this computer may have slept for hours.
-        if (isResend && this.#next) await this.#catchUp(Infinity);
-        if (!this.#unconfirmed.has(id)) return;
-
-        if (content instanceof File) await this.request("POST", "attachments", { id, name: content.name }, content);
-        else await this.request("POST", "messages", {}, { id, text: content });
-        return;
-      } catch (error) {
-        if (error instanceof Refusal) throw error;
-        await pause();
-      }
-    }
-    throw new Error("The room is closed.");
-  }
-
-  /** Throws when the stream is lost or out of date. */
-  async #follow() {
+  /**
+   * Throws when the stream is lost or out of date.
+   * @param {AbortSignal} signal
+   */
+  async #follow(signal) {
     /** @type {Chat.Room} */
     let room = await this.request("GET", "state");
     const { epoch } = room;
@@ -159,7 +149,7 @@ export class Connection {
 
     let online = new Set();
     let beats = 0;
-    const events = openStream(this.url("live", { epoch: String(epoch) }), this.#attempt.signal);
+    const events = openStream(this.url("live", { epoch: String(epoch) }), signal);
     for (;;) {
       const { type, key, value, presence, deleted } = (await events.read()).value;
 
@@ -167,7 +157,6 @@ export class Connection {
         renewPresence();
         await refresh();
         online = new Set(await this.request("GET", "online"));
-        this.#listener.status("Connected");
       } else if (type === "beat") {
         if (++beats % 2 === 0) renewPresence();
         // The history can lag behind the room's count.
@@ -180,6 +169,10 @@ export class Connection {
       } else {
         await refresh();
       }
+
+      signal.throwIfAborted();
+      this.#updatedAt = new Date();
+      this.#listener.status("Connected");
       this.#listener.members(room, online);
     }
   }
@@ -191,19 +184,13 @@ export class Connection {
   async #catchUp(last) {
     while (this.#next <= last) {
       const from = this.#next;
-      for (const message of await this.#history(from)) this.#receive(message);
+      for (const message of await this.history(from)) this.#receive(message);
       if (this.#next === from) return;
     }
   }
 
-  /** @type {(from: number) => Promise<Chat.Message[]>} */
-  #history(from) {
-    return this.request("GET", "messages", { from: String(from) });
-  }
-
   /** @param {Chat.Message} message */
   #receive(message) {
-    this.#unconfirmed.delete(message.id);
     if (message.number >= this.#next) this.#early.set(message.number, message);
 
     for (let due; (due = this.#early.get(this.#next)); this.#next += 1) {
@@ -214,7 +201,8 @@ export class Connection {
 }
 
 /**
- * Queues the events, so that a change waits for the reset before it. Reading throws once the stream is lost or silent.
+ * Queues the events, so that a change waits for the reset before it.
+ * Reading throws once the stream is lost or silent, or the tab is hidden.
  * @type {(url: string, signal: AbortSignal) => ReadableStreamDefaultReader}
  */
 function openStream(url, signal) {
@@ -228,6 +216,9 @@ function openStream(url, signal) {
       };
       source.addEventListener("error", fail);
       signal.addEventListener("abort", fail);
+      // Over plain HTTP a browser opens only six connections, so a hidden tab gives up its own.
+      document.addEventListener("visibilitychange", fail, { signal });
+      if (document.hidden || signal.aborted) fail();
 
       let silence = setTimeout(fail, SILENCE_MS);
       for (const type of ["reset", "change", "beat"]) {
@@ -239,9 +230,4 @@ function openStream(url, signal) {
       }
     },
   }).getReader();
-}
-
-/** Random, so that the pages of a lost machine do not return together. */
-function pause() {
-  return new Promise((resolve) => setTimeout(resolve, 250 + 1000 * Math.random()));
 }
