@@ -20,6 +20,10 @@ const CRASHES_MAX = 200;
 // The crashes of one summary must fit into a job of 64 KiB. A site sends at most 48.
 const CRASH_BYTES_MAX = 56 * 1024;
 const HISTORY_A_DAY_MAX = 200;
+// A site cuts a longer reason.
+const REASON_BYTES_MAX = 1000;
+// A site has one open request, and at most one more whose bundle is still being uploaded.
+const EARLIER_REQUESTS_MAX = 2;
 // The state of a crash or an offer lists its sites, and has 128 KiB.
 const SITES_LISTED_MAX = 1500;
 const SKIPS_LISTED_MAX = 20;
@@ -54,14 +58,9 @@ export const Site = {
     me.state.consent = report.checkIn?.consent ?? "";
     takeSummary(me, report.summary);
     await takeCrashes(me, report.crashes);
+    takeAnswers(me, report.checkIn?.requests ?? []);
 
-    const { request } = me.state;
-    if (request && isOpen(request)) {
-      const reported = report.checkIn?.requests.find(({ id }) => id === request.id)?.status;
-      const isDecided = ["sent", "sent_automatically", "declined"].includes(reported ?? "");
-      setRequestStatus(me, isDecided ? String(reported) : reported ? "open" : request.status);
-    }
-    const current = requestAt(request, me.now);
+    const current = requestAt(me.state.request, me.now);
     return { channel: me.state.channel, request: current && isOpen(current) ? current : null };
   },
 
@@ -96,16 +95,39 @@ export const Site = {
   /** @type {(me: SiteMe) => Hub.Site | null} */
   read: (me) => (me.state.summary ? { ...me.state, request: requestAt(me.state.request, me.now) } : null),
 
-  /** @type {(me: SiteMe, request: { reason: string, by: string }) => void} */
+  /**
+   * Returns false if another request is open. A repeat of the open one changes nothing.
+   * @type {(me: SiteMe, request: { reason: string, by: string }) => boolean}
+   */
   requestBundle(me, { reason, by }) {
+    const last = requestAt(me.state.request, me.now);
+    if (last && isOpen(last)) return last.reason === reason && last.by === by;
+
+    if (last && !isAnswer(last.status) && mayKnow(me.state, last)) {
+      const earlier = [...(me.state.earlierRequests ?? []), { id: last.id, reason: last.reason }];
+      me.state.earlierRequests = earlier.slice(-EARLIER_REQUESTS_MAX);
+    }
+
     const id = new Date(me.now).toISOString().replace(/[-:Z]/g, "").replace(/[T.]/g, "-");
     me.state.request = { id, reason, by, at: me.now, status: "waiting" };
     log(me, `${by} requests a bundle: ${reason}`, true);
+    return true;
   },
 
-  /** @type {(me: SiteMe) => void} */
-  withdrawRequest(me) {
-    if (me.state.request && isOpen(me.state.request)) setRequestStatus(me, "withdrawn");
+  /**
+   * Returns false if the site has answered, or if `id` is not that of the latest request.
+   * @type {(me: SiteMe, withdrawal: { id: string | null, by: string }) => boolean}
+   */
+  withdrawRequest(me, { id, by }) {
+    const request = requestAt(me.state.request, me.now);
+    if (id !== null && id !== request?.id) return false;
+    if (!request || !isOpen(request)) return !isAnswer(request?.status);
+
+    // A site uploads straight into the bucket, so it can answer until a check-in has told it.
+    const status = mayKnow(me.state, request) ? "withdrawing" : "withdrawn";
+    me.state.request = { ...request, status, withdrawnBy: by };
+    log(me, `${by} withdraws the request.`, true);
+    return true;
   },
 
   /** @type {(me: SiteMe, change: { channel: string, by: string }) => void} */
@@ -154,15 +176,46 @@ async function takeCrashes(me, crashes) {
   me.enqueue("crash-reports", { site: me.id, crashes }, { group: me.id, tries: 100 });
 }
 
+/**
+ * Takes what the site reports of its requests. An answer counts also after a withdrawal, because the two can cross.
+ * @type {(me: SiteMe, reported: Hub.CheckIn["requests"]) => void}
+ */
+function takeAnswers(me, reported) {
+  const { state } = me;
+  const statusOf = (/** @type {string} */ id) => reported.find((it) => it.id === id)?.status ?? "";
+
+  for (const { id, reason } of state.earlierRequests ?? []) {
+    if (isAnswer(statusOf(id))) log(me, `An earlier request is ${statusOf(id).replace("_", " ")}: ${reason}`, true);
+  }
+  state.earlierRequests &&= state.earlierRequests.filter(({ id }) => !isAnswer(statusOf(id)));
+
+  const { request } = state;
+  if (!request || isAnswer(request.status)) return;
+
+  const status = statusOf(request.id);
+  if (isAnswer(status)) setRequestStatus(me, status);
+  else if (request.status === "waiting" && status) setRequestStatus(me, "open");
+  else if (request.status === "withdrawing" && status !== "open") setRequestStatus(me, "withdrawn");
+}
+
 /** @type {(request: Hub.Request) => boolean} */
 const isOpen = (request) => ["waiting", "open"].includes(request.status);
+
+/** @type {(status?: string) => boolean} */
+const isAnswer = (status = "") => ["sent", "sent_automatically", "declined"].includes(status);
+
+/** @type {(site: Hub.Site, request: Hub.Request) => boolean} Whether a check-in may have told the site of it. */
+const mayKnow = (site, request) => site.contact >= request.at;
 
 /**
  * The expiry is not stored, so a clock that is wrong for a moment ends no request.
  * @type {(request: Hub.Request | null, now: number) => Hub.Request | null}
  */
-const requestAt = (request, now) =>
-  request && isOpen(request) && now - request.at >= REQUEST_LIFETIME_MS ? { ...request, status: "expired" } : request;
+function requestAt(request, now) {
+  if (!request || now - request.at < REQUEST_LIFETIME_MS) return request;
+  if (request.status === "withdrawing") return { ...request, status: "withdrawn" };
+  return isOpen(request) ? { ...request, status: "expired" } : request;
+}
 
 /** @type {(me: SiteMe, status: string) => void} */
 function setRequestStatus(me, status) {
@@ -311,7 +364,8 @@ export const Offer = {
     }
     if (state.status !== "trial") return state.status === "released";
 
-    if (runs || (installsNow && !skips)) state.trial ??= { site, since: me.now, runsSince: null };
+    const mayTry = (runs || (installsNow && !skips)) && !state.passedOver?.includes(site);
+    if (mayTry) state.trial ??= { site, since: me.now, runsSince: null };
     if (state.trial?.site !== site) return !installsNow || skips;
 
     // A site that falls silent keeps the trial, because this version may be the cause.
@@ -335,7 +389,12 @@ export const Offer = {
 
   /** @type {(me: Ringfort.Me<Hub.Rollout>, status: Hub.Rollout["status"]) => void} */
   setStatus(me, status) {
-    Object.assign(me.state, { status, trial: null, needsReview: false });
+    const { state } = me;
+    // Otherwise the site would take the trial back with its next check-in.
+    if (status !== "trial" || state.status !== "trial") state.passedOver = [];
+    else if (state.trial) state.passedOver = [...(state.passedOver ?? []), state.trial.site].slice(-SKIPS_LISTED_MAX);
+
+    Object.assign(state, { status, trial: null, needsReview: false });
     me.alarm("held", false);
   },
 };
@@ -580,8 +639,8 @@ const time = (value) => Date.parse(text(value)) || null;
 const list = (value, lengthMax) => (Array.isArray(value) ? value.slice(0, lengthMax) : []);
 /** @type {(request: Request) => Promise<any>} */
 const readJson = (request) => request.json().catch(() => null);
-/** @type {(status: number, detail: string) => Response} */
-const refuse = (status, detail) => Response.json({ detail }, { status });
+/** @type {(status: number, detail: string, field?: string) => Response} The pages show `detail` beside `field`. */
+const refuse = (status, detail, field) => Response.json({ detail, field }, { status });
 const done = () => new Response(null, { status: 204 });
 
 /** @type {(ctx: Ringfort.Context, escapedKey: string) => Promise<void>} */
@@ -706,7 +765,11 @@ function rolloutProblems(sites, channels, offers) {
 const STAFF_ROUTES = {
   "GET me": ({ user }) => Response.json({ mayAct: !user || user.scopes.some((it) => ["app", "admin"].includes(it)) }),
 
-  "GET sites": async (ctx, { query }) => Response.json(await listObjects(ctx, "sites", query.get("after"))),
+  async "GET sites"(ctx, { query }) {
+    const { rows, next } = await listObjects(ctx, "sites", query.get("after"));
+    for (const [, site] of rows) site.request = requestAt(site.request, Date.now());
+    return Response.json({ rows, next });
+  },
 
   async "GET sites/*"(ctx, { name }) {
     const [site, history, { files }, crashes, { names }] = await Promise.all([
@@ -737,19 +800,27 @@ const STAFF_ROUTES = {
 
   async "POST sites/*/request"(ctx, { name, request, by }) {
     const reason = (await readJson(request))?.reason;
-    const fits = typeof reason === "string" && reason.trim() && new TextEncoder().encode(reason).length <= 1000;
-    if (!fits) return refuse(422, "Give the customer a reason of at most 1,000 bytes.");
+    if (typeof reason !== "string" || !reason.trim()) return refuse(422, "Give the customer a reason.", "reason");
+
+    const bytes = new TextEncoder().encode(reason).length;
+    if (bytes > REASON_BYTES_MAX)
+      return refuse(422, `This reason has ${bytes} bytes. Shorten it to ${REASON_BYTES_MAX}.`, "reason");
     if (!(await readSite(ctx, name))?.isVerified) return refuse(409, "This site does not check in, so ask its admin.");
-    return ctx.call("Site", name, "requestBundle", { reason, by }).then(done);
+
+    const isAccepted = await ctx.call("Site", name, "requestBundle", { reason, by });
+    return isAccepted ? done() : refuse(409, "Another request is open. Wait for its answer, or withdraw it first.");
   },
 
-  "DELETE sites/*/request": (ctx, { name }) => ctx.call("Site", name, "withdrawRequest").then(done),
+  async "DELETE sites/*/request"(ctx, { name, query, by }) {
+    const isWithdrawn = await ctx.call("Site", name, "withdrawRequest", { id: query.get("id"), by });
+    return isWithdrawn ? done() : refuse(409, "This request has already been answered or replaced.");
+  },
 
   async "PUT sites/*/channel"(ctx, { name, request, by }) {
     const channel = (await readJson(request))?.channel;
     const { names, entries } = await readChannels(ctx);
     if (channel !== "stable" && !names.includes(channel))
-      return refuse(422, "The document channels has no such channel.");
+      return refuse(422, "The document channels has no such channel.", "channel");
 
     const kept = entries.filter((entry) => entry.channel === channel).map(({ id }) => id);
     await endTrialsOf(ctx, name, kept);
@@ -768,19 +839,20 @@ const STAFF_ROUTES = {
   async "POST import"(ctx, { request, query }) {
     const json = await readJson(request);
     const report = readReport(json);
-    if (!report) return refuse(422, "This is no summary. `ringfort bundle summary FILE` extracts one.");
+    if (!report) return refuse(422, "This is no summary. `ringfort bundle summary FILE` extracts one.", "file");
 
     const { cluster } = report.summary;
     const owner = await siteOfCluster(ctx, cluster, text(json.site));
     const site = query.get("site") || owner;
-    if (!site) return refuse(409, `Name the site of cluster ${cluster} once, with ?site=NAME or in the form.`);
-    if (!SITE_NAME.test(site)) return refuse(422, "A site's name has 1 to 64 letters, digits and - _ .");
-    if (owner && site !== owner) return refuse(409, `This is the cluster of ${owner}. To rename it, forget that site.`);
+    if (!site) return refuse(409, `Name the site of cluster ${cluster} once, with ?site=NAME or in the form.`, "site");
+    if (!SITE_NAME.test(site)) return refuse(422, "A site's name has 1 to 64 letters, digits and - _ .", "site");
+    if (owner && site !== owner)
+      return refuse(409, `This is the cluster of ${owner}. To rename it, forget that site.`, "site");
 
     if (!owner && CLUSTER_ID.test(cluster)) {
       const known = await readSite(ctx, site);
       if (known?.isVerified && !known.isSilent && !known.clusters.includes(cluster))
-        return refuse(409, `${site} checks in, and is another cluster.`);
+        return refuse(409, `${site} checks in, and is another cluster.`, "site");
       await ctx.put("clusters", cluster, site);
     }
     return Response.json({ site, isNewest: await ctx.call("Site", site, "import", report) });
@@ -798,7 +870,7 @@ const STAFF_ROUTES = {
     const version = (await readJson(request))?.version;
     const isValid =
       version === "" || (typeof version === "string" && VERSION.test(version) && compare(version, version) === 0);
-    if (!isValid) return refuse(422, "Give a version such as 1.2.0, or none.");
+    if (!isValid) return refuse(422, "Give a version such as 1.2.0, or none.", "version");
     return ctx.call("Crash", name, "setFixedIn", version).then(done);
   },
 

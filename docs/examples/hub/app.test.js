@@ -34,6 +34,25 @@ const checkIn = (t, site, version, fields) =>
 /** @type {(t: Ringfort.Test, site: string, version: string, fields?: object) => Promise<string | undefined>} */
 const offered = async (t, site, version, fields) => (await checkIn(t, site, version, fields)).app?.version;
 
+/** @type {(t: Ringfort.Test, reason: string) => Promise<number>} */
+const requestBundle = (t, reason) => call(t, "POST", "/app/sites/north/request", { reason });
+
+/** @type {(t: Ringfort.Test, id: string, status: string) => Promise<any>} */
+const reportRequest = (t, id, status) => checkIn(t, "north", "1.0.0", { check_in: { requests: [{ id, status }] } });
+
+/** @type {(t: Ringfort.Test) => Promise<Hub.Request>} */
+const shownRequest = async (t) => (await call(t, "GET", "/app/sites/north")).site.request;
+
+/**
+ * Requests a bundle, lets the site learn of that, and returns the request's id.
+ * @type {(t: Ringfort.Test, reason: string) => Promise<string>}
+ */
+async function deliverRequest(t, reason) {
+  await checkIn(t, "north", "1.0.0");
+  t.equal(await requestBundle(t, reason), 204);
+  return (await checkIn(t, "north", "1.0.0")).request.id;
+}
+
 /** @type {(t: Ringfort.Test, channels: object, files: string[]) => Promise<void>} */
 async function publish(t, channels, files) {
   for (const file of files) await call(t, "PUT", `/v1/files/offers/${file}`, "signed");
@@ -131,6 +150,82 @@ export default {
     await t.advance("15d");
     t.equal((await checkIn(t, "north", "1.0.0")).request, null);
     t.equal((await call(t, "GET", "/app/sites/north")).site.request.status, "expired");
+    t.equal((await call(t, "GET", "/app/sites")).rows[0][1].request.status, "expired");
+    t.equal(await requestBundle(t, "Ticket 9"), 204);
+  },
+
+  async "a second request does not replace an open one"(t) {
+    const id = await deliverRequest(t, "Ticket 7");
+    t.equal([await requestBundle(t, "Ticket 7"), await requestBundle(t, "Ticket 8")], [204, 409]);
+    t.equal((await reportRequest(t, id, "open")).request, { id, reason: "Ticket 7" });
+  },
+
+  async "a request is withdrawn only when its site can no longer answer it"(t) {
+    const id = await deliverRequest(t, "Ticket 7");
+    t.equal(await call(t, "DELETE", "/app/sites/north/request"), 204);
+    t.equal((await reportRequest(t, id, "open")).request, null);
+    t.equal((await shownRequest(t)).status, "withdrawing");
+
+    await reportRequest(t, id, "withdrawn");
+    t.equal((await shownRequest(t)).status, "withdrawn");
+
+    // The site never learns of this one.
+    await t.advance("1m");
+    await requestBundle(t, "Ticket 8");
+    await call(t, "DELETE", "/app/sites/north/request");
+    t.equal((await shownRequest(t)).status, "withdrawn");
+  },
+
+  async "a bundle that crosses the withdrawal shows as sent"(t) {
+    const id = await deliverRequest(t, "Ticket 7");
+    await call(t.user("support"), "DELETE", "/app/sites/north/request");
+    // An upload that has begun goes on.
+    await reportRequest(t, id, "withdrawn");
+    await reportRequest(t, id, "sent");
+
+    const { status, withdrawnBy } = await shownRequest(t);
+    t.equal([status, withdrawnBy], ["sent", "support"]);
+  },
+
+  async "the answer to an earlier request enters the history once"(t) {
+    const id = await deliverRequest(t, "Ticket 7");
+    await call(t, "DELETE", "/app/sites/north/request");
+    await requestBundle(t, "Ticket 8");
+    await reportRequest(t, id, "declined");
+    t.equal((await reportRequest(t, id, "declined")).request.reason, "Ticket 8");
+
+    const answers = async () => {
+      /** @type {Hub.SitePage} */
+      const { history } = await call(t, "GET", "/app/sites/north");
+      return history.map(({ text }) => text).filter((text) => text.includes("declined"));
+    };
+    await t.until(async () => (await answers()).length > 0);
+    t.equal(await answers(), ["An earlier request is declined: Ticket 7"]);
+  },
+
+  async "a withdrawal that comes too late is refused"(t) {
+    const id = await deliverRequest(t, "Ticket 7");
+    const withdraw = () => call(t, "DELETE", `/app/sites/north/request?id=${id}`);
+    await reportRequest(t, id, "declined");
+    t.equal(await withdraw(), 409);
+
+    await requestBundle(t, "Ticket 8");
+    t.equal([await withdraw(), (await shownRequest(t)).status], [409, "waiting"]);
+  },
+
+  async "a refusal names its field and its cause"(t) {
+    await checkIn(t, "north", "1.0.0");
+    for (const [method, path, body, field, cause] of /** @type {[string, string, object, string, string][]} */ ([
+      ["POST", "sites/north/request", { reason: " " }, "reason", "Give the customer a reason."],
+      ["POST", "sites/north/request", { reason: "ü".repeat(501) }, "reason", "1002 bytes"],
+      ["PUT", "sites/north/channel", { channel: "pilot" }, "channel", "no such channel"],
+      ["PUT", `crashes/${CRASH.fingerprint}/fixed-in`, { version: "spring" }, "version", "such as 1.2.0"],
+      ["POST", "import", {}, "file", "no summary"],
+      ["POST", "import?site=a/b", summary("1.0.0"), "site", "letters, digits"],
+    ])) {
+      const refusal = await (await t.fetch(`/app/${path}`, { method, body })).json();
+      t.ok(refusal.field === field && refusal.detail.includes(cause), JSON.stringify(refusal));
+    }
   },
 
   async "a silent site raises an alarm until it returns"(t) {
@@ -258,6 +353,24 @@ export default {
 
     t.equal(await call(t, "PUT", "/app/sites/south/channel", { channel: "frozen" }), 204);
     t.equal(await offered(t, "west", "1.0.0", READY), "1.1.0");
+  },
+
+  async "a site that staff have passed over does not get the trial back"(t) {
+    await offerApp(t);
+    const setStatus = (/** @type {string} */ status) =>
+      call(t, "PUT", "/app/offers/app%20shop%201.1.0/status", { status });
+    await checkIn(t, "north", "1.1.0");
+    await setStatus("trial");
+
+    await checkIn(t, "north", "1.1.0");
+    t.equal(await offered(t, "south", "1.0.0", READY), "1.1.0");
+    await setStatus("trial");
+    t.equal(await offered(t, "south", "1.0.0", READY), undefined);
+
+    // A new trial is open to all sites again.
+    await setStatus("held");
+    await setStatus("trial");
+    t.equal(await offered(t, "south", "1.0.0", READY), "1.1.0");
   },
 
   async "a trial counts from the end of the update, and passes on if its site goes further"(t) {

@@ -59,8 +59,12 @@ declare namespace Hub {
     reason: string;
     by: string;
     at: number;
-    /** `waiting` until the site has seen it; then the site's status, or `withdrawn`. */
+    /**
+     * `waiting` until the site has confirmed it, and then the site's status. A withdrawn request is `withdrawing` until
+     * the site has confirmed that too.
+     */
     status: string;
+    withdrawnBy?: string;
   }
 
   interface Site {
@@ -81,6 +85,8 @@ declare namespace Hub {
     clusterChangedAt: number;
     consent: string;
     request: Request | null;
+    /** Withdrawn or expired requests before `request`, whose answer may still be on its way. */
+    earlierRequests?: Pick<Request, "id" | "reason">[];
     crashDigest: string;
     /** The day of the latest entry in the history, and that day's number of entries. */
     logged: [number, number];
@@ -116,6 +122,8 @@ declare namespace Hub {
     status: "trial" | "released" | "held";
     /** The one site that may install it by itself, or that runs it first. */
     trial: { site: string; since: number; runsSince: number | null } | null;
+    /** The sites from which staff have taken the trial. They do not get it back. */
+    passedOver?: string[];
     rollbacks: string[];
     /** The latest sites that have refused its file, or have left it to their admin. */
     skippedBy: string[];
