@@ -1,7 +1,7 @@
 """Starts the hub and three sites on this computer: python3 demo.py [PORT]. Their data stays in ./hub-demo.
 
 The sites run a small app with a fault, and the hub offers its fix. north and south leave each step to their admin,
-and east has consented to bundles and updates in advance.
+and east has consented to bundles and updates in advance. A client keeps calling south, which fails until it has the fix.
 """
 
 import json
@@ -11,10 +11,10 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +57,16 @@ def pack(version: str, code: str) -> str:
     return str(Path(ringfort(".", "app", "pack", "prices", "--key", "vendor.key")).resolve())
 
 
+def call_app(dev: Any) -> None:
+    """With the faulty version this fails, and leaves a crash report."""
+    request = urllib.request.Request(
+        f"{dev['endpoints'][0]}/app/", headers={"Authorization": f"Bearer {dev['admin_token']}"}
+    )
+    # The site may also be restarting for an update.
+    with suppress(OSError, HTTPException):
+        urllib.request.urlopen(request, timeout=10).close()
+
+
 def set_up(sites: dict[str, Any]) -> None:
     if not Path("vendor.key").exists():
         ringfort(".", "app", "keygen", "vendor.key", "vendor.pub")
@@ -66,13 +76,7 @@ def set_up(sites: dict[str, Any]) -> None:
         ringfort(name, "config", "set", "update_keys", "../vendor.pub")
         ringfort(name, "app", "apply", faulty, "--no-rollback")
         ringfort(name, "config", "set", "check_in_every", "10s")
-
-        # This call fails, and leaves a crash report.
-        headers = {"Authorization": f"Bearer {dev['admin_token']}"}
-        try:
-            urllib.request.urlopen(urllib.request.Request(f"{dev['endpoints'][0]}/app/", headers=headers)).close()
-        except urllib.error.HTTPError as error:
-            error.close()
+        call_app(dev)
 
     ringfort("east", "config", "set", "update_window", "00:00-24:00")
     if shutil.which("age-keygen"):
@@ -116,7 +120,8 @@ def main(first_port: str = "7480") -> None:
             print(f"Site {name}: {dev['console']}")
         print("Each link signs you in once. Stop with Ctrl-C.", flush=True)
         while True:
-            time.sleep(3600)
+            call_app(sites["south"])
+            time.sleep(1)
 
 
 if __name__ == "__main__":
