@@ -1,7 +1,7 @@
 // `Intl.DateTimeFormat`. It looks its pattern up in a table, and gets offsets from the zone data that tasks use.
 
 import { DATES, FIELDS, STYLES, TIMES, indexOf } from "./locale-tables.js";
-import { countOption, firstLocale, localeOf, supportedLocalesOf, tableOf } from "./locales.js";
+import { bestLocale, countOption, localeOf, supportedLocalesOf, tableOf } from "./locales.js";
 import { refuseOptions } from "./missing.js";
 import { native } from "./native.js";
 
@@ -149,7 +149,7 @@ export class DateTimeFormat {
    */
   constructor(locales, options = {}) {
     refuseOptions(options, { calendar: "gregory", numberingSystem: "latn", dayPeriod: undefined });
-    this.#tag = firstLocale(locales);
+    this.#tag = bestLocale(locales);
     this.#locale = localeOf(this.#tag);
 
     const requested = options.timeZone === undefined ? "UTC" : `${options.timeZone}`;

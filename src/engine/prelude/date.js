@@ -87,15 +87,15 @@ function parseInformal(text) {
   let tail = text.slice(start + (clock?.[0].length ?? 0));
   const zoneHours = ZONE_HOURS[ZONE.exec(tail)?.[1] ?? ""] ?? 0;
   const offset = OFFSET.exec(tail.replace(ZONE, " "));
-  // A name that contradicts or follows the offset makes the zone ambiguous.
-  if (offset && (zoneHours !== 0 || (ZONE.exec(tail)?.index ?? 0) > offset.index)) return NaN;
+  const offsetMs = offset ? offsetOf(offset.slice(1).filter(Boolean)) : zoneHours * HOUR_MS;
+  // An offset may follow "GMT". A name after the offset, as in Go's "+0000 UTC", must agree with it.
+  const isNameLast = offset && (ZONE.exec(tail)?.index ?? 0) > offset.index;
+  if (offset && (isNameLast ? offsetMs !== zoneHours * HOUR_MS : zoneHours !== 0)) return NaN;
   if (!clock && !/\d/.test(head)) return NaN;
   tail = tail.replace(ZONE, " ").replace(OFFSET, " ");
 
   const day = parseCalendar(`${head} ${tail}`, /\d/.test(head));
-  return (
-    day + timeOfDay(clock?.slice(1) ?? []) - (offset ? offsetOf(offset.slice(1).filter(Boolean)) : zoneHours * HOUR_MS)
-  );
+  return day + timeOfDay(clock?.slice(1) ?? []) - offsetMs;
 }
 
 /** @type {(value: unknown) => number} */

@@ -21,14 +21,24 @@ export function canonicalLocales(locales = []) {
   });
 }
 
-/** @type {(locales: unknown) => string} Node has data for nearly every locale, so it never takes a later one. */
+/** @type {(locales: unknown) => string} For what needs no table, such as collation. */
 export function firstLocale(locales) {
   const [tag = "default"] = locales === "default" ? [] : canonicalLocales(locales);
   return tag === "default" ? "en-US" : tag;
 }
 
 /** @type {(tag: string) => string | undefined} */
-const tableNameOf = (tag) => LOCALES.find((known) => known === tag || known.startsWith(`${tag}-`));
+function tableNameOf(tag) {
+  // All tables have this calendar and these digits. Luxon asks for them by name.
+  const plain = tag.replace(/-u(-ca-gregory)?(-nu-latn)?$/, "");
+  return LOCALES.find((known) => known === plain || known.startsWith(`${plain}-`));
+}
+
+/** @type {(locales: unknown) => string} The first locale that has a table, or else the first, for the error to name. */
+export function bestLocale(locales) {
+  const listed = Array.isArray(locales) ? canonicalLocales(locales) : [];
+  return listed.find(tableNameOf) ?? firstLocale(locales);
+}
 
 /** @type {(locales: unknown) => string[]} */
 export const supportedLocalesOf = (locales) => [...new Set(canonicalLocales(locales))].filter(tableNameOf);

@@ -1,6 +1,6 @@
 // `Intl.NumberFormat`, for decimals, percentages and common currencies.
 
-import { countOption, firstLocale, localeOf, supportedLocalesOf } from "./locales.js";
+import { bestLocale, countOption, localeOf, supportedLocalesOf } from "./locales.js";
 import { refuseOptions } from "./missing.js";
 
 /** @typedef {{ type: string, value: string }} Part */
@@ -47,7 +47,7 @@ export class NumberFormat {
    */
   constructor(locales, options = {}) {
     refuseOptions(options, DEFAULTS);
-    const tag = firstLocale(locales);
+    const tag = bestLocale(locales);
     const { digits, numbers } = localeOf(tag);
     const { style = "decimal", currency, useGrouping = "auto" } = options;
     if (style === "currency" && currency === undefined) throw new TypeError("the style currency needs a currency");

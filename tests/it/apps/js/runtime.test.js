@@ -65,6 +65,19 @@ export default {
     t.equal(order, [true, "dependent"]);
   },
 
+  "a list of locales falls back, and a tag may name the default calendar and digits"(t) {
+    t.equal(new Date(0).toLocaleDateString(["de-AT", "de", "en"]), "1.1.1970");
+    t.equal((1234.5).toLocaleString(["pt-BR", "de"]), "1.234,5");
+    for (const tag of ["fr-u-ca-gregory", "fr-FR-u-nu-latn", "fr-u-ca-gregory-nu-latn"])
+      t.equal(new Date(0).toLocaleDateString(tag, { month: "long" }), "janvier");
+  },
+
+  "a zone's name may follow an offset that agrees with it"(t) {
+    t.equal(Date.parse("2027-01-05 10:00:00 +0000 UTC"), Date.UTC(2027, 0, 5, 10));
+    t.equal(Date.parse("2027-01-05 10:00:00.123456789 -0500 EST"), Date.UTC(2027, 0, 5, 15, 0, 0, 123));
+    t.equal(Date.parse("2027-01-05 10:00:00 +0800 CST"), NaN);
+  },
+
   async refusals(t) {
     t.equal([typeof Intl.Segmenter, new URL("http://a/^").pathname], ["undefined", "/%5E"]);
     const endless = { getReader: () => ({ read: async () => ({ value: new Uint8Array(1 << 20) }) }) };
@@ -76,6 +89,8 @@ export default {
       [() => "getWeekInfo" in Intl.Locale.prototype && new Intl.Locale("de"), "Intl.Locale"],
       [() => new Date().toLocaleDateString("en", { dateStyle: "short", timeStyle: "short" }), "no timeStyle"],
       [() => new Date().toLocaleString("pt-BR"), "locale pt-BR"],
+      [() => new Date().toLocaleString(["pt-BR", "pt"]), "locale pt-BR"],
+      [() => new Date().toLocaleString("fr-u-ca-buddhist"), "locale fr-u-ca-buddhist"],
       [() => (1).toLocaleString("en", { notation: "compact" }), "notation: compact"],
       [() => crypto.subtle.generateKey({ name: "AES-CBC", length: 128 }, true, ["encrypt"]), "lacks AES-CBC"],
       [() => new Response(endless).text(), "16 MiB"],
