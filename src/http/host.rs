@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
-use crate::peer::Peer;
+use crate::peer::{Peer, is_secure};
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
@@ -105,8 +105,9 @@ fn is_port(port: &str) -> bool {
 #[must_use]
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts.extensions.get::<Peer>().filter(|peer| peer.ip().is_some());
-    match peer.zip(plausible(&parts.headers, &parts.uri)) {
-        Some((peer, host)) => format!("{}://{host}", if peer.is_tls() { "https" } else { "http" }),
+    let scheme = if is_secure(peer.copied(), &parts.headers) { "https" } else { "http" };
+    match peer.and(plausible(&parts.headers, &parts.uri)) {
+        Some(host) => format!("{scheme}://{host}"),
         None => node.addresses.first_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned()),
     }
 }

@@ -107,6 +107,15 @@ async fn the_prelude_gives_the_results_of_node() {
 }
 
 #[tokio::test]
+async fn the_url_of_a_request_has_the_scheme_of_the_proxy() {
+    let (_vendor, node, device) = probe().await;
+    let url = node.url().await;
+
+    let echo = call(&device, "GET", "/app/echo", &[("x-forwarded-proto", "https")], "").await;
+    assert_eq!(echo.json()["url"], format!("https://{}/app/echo", url.strip_prefix("http://").unwrap()));
+}
+
+#[tokio::test]
 async fn a_handler_gets_the_verified_device_and_no_credential() {
     let (vendor, node, device) = probe().await;
     let url = node.url().await;
