@@ -149,6 +149,11 @@ impl Fleets {
         self.last_seen.record(&checked.device, refusal);
     }
 
+    /// Counts an open stream as a contact, so that a device that only listens stays active.
+    pub fn record_open_stream(&self, device: &Device) {
+        self.last_seen.record(device, None);
+    }
+
     /// The share of a device whose token was checked lately.
     pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
         Some(Arc::clone(&self.remembered(&checksum::sha256(&[bearer.as_bytes()]))?.share))

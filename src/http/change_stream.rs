@@ -23,6 +23,8 @@ use ringfort_runtime::error::NodeError;
 
 /// A client that receives nothing for a few beats knows that its connection is dead.
 const BEAT: Duration = Duration::from_secs(5);
+/// How often an open stream counts as a contact of its device. Each beat would contend for the table of contacts.
+const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
 /// Events that are ready share one write, up to this size.
 const PIECE_BYTES: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
@@ -64,6 +66,7 @@ struct Stream<S> {
     source: S,
     grant: Option<Box<LiveGrant>>,
     beats: Interval,
+    contact_due: Instant,
     _place: WaitPlace,
 }
 
@@ -79,13 +82,14 @@ pub fn answer_for_app(node: Node, caller: Caller, source: Keys, grant: LiveGrant
 
 fn open(node: Node, caller: Caller, source: impl Source, grant: Option<Box<LiveGrant>>) -> Result<Response, Problem> {
     let place = node.permits.enter_long_poll(&caller)?;
-    let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
+    let first_beat = Instant::now() + BEAT;
+    let mut beats = tokio::time::interval_at(first_beat, BEAT);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RETURNS_PER_MS);
     let retry_ms = if grant.is_some() { RETRY_MS / 2 + draw() % spread_ms } else { RETRY_MS };
 
-    let open = Stream { node, caller, source, grant, beats, _place: place };
+    let open = Stream { node, caller, source, grant, beats, contact_due: first_beat, _place: place };
     let pieces = stream::unfold((Some(open), Some(retry_ms)), |(open, retry_ms)| async move {
         let mut open = open?;
         let (mut piece, goes_on) = open.next().await;
@@ -124,7 +128,7 @@ impl<S: Source> Stream<S> {
 
     /// The next piece, and whether more follow.
     async fn next(&mut self) -> (String, bool) {
-        let Self { node, caller, source, grant, beats, .. } = self;
+        let Self { node, caller, source, grant, beats, contact_due, .. } = self;
         let piece = tokio::select! {
             biased;
             _ = node.watches.dismissed(caller) => None,
@@ -134,6 +138,12 @@ impl<S: Source> Stream<S> {
         // Check again, because a token can also expire.
         let end = match (node.control.recheck_access(caller), piece) {
             (Ok(()), Some(piece)) if grant.as_ref().is_none_or(|it| node.web.is_valid(it, caller)) => {
+                if let Some(device) = &caller.device
+                    && Instant::now() >= *contact_due
+                {
+                    node.fleets.record_open_stream(device);
+                    *contact_due = Instant::now() + CONTACT_INTERVAL;
+                }
                 return (piece, true);
             }
             (Ok(()), Some(_)) => json!({ "reason": "renew" }),

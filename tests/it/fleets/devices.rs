@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use ringfort::base::codec;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
@@ -12,6 +13,7 @@ use crate::support::apps::{SETUP, start_app};
 use crate::support::fleets::{definition, device, factory, set_up, write};
 use crate::support::manual::run_manual;
 use crate::support::members::{self, cluster};
+use crate::support::watch::watch;
 use crate::support::{Node, call, client, eventually};
 
 /// Each listed device as `id state`.
@@ -87,6 +89,25 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     eventually("the empty file", async || is_empty().then_some(())).await;
     ask(&owner, "PUT", "fleets/meters", definition(&factory)).await;
     assert_eq!(get(&owner, "devices").await["devices"], json!([]));
+}
+
+#[tokio::test]
+async fn an_open_stream_renews_the_contact_of_its_device() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let factory = factory();
+    set_up(&node, definition(&factory)).await;
+    let (owner, meter) = (node.owner(), device(&node, &factory, "m1").await);
+
+    // After the device's only request, and before the stream's first beat.
+    let later = time::rfc3339((WallTime::now().as_millis() / 1000 + 3) * 1000);
+    let _stream = watch(&meter, "config?prefix=m1/").await;
+
+    eventually("a later contact", async || {
+        let list = get(&owner, "devices").await;
+        (list["devices"][0]["last_contact"].as_str()? >= later.as_str()).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
