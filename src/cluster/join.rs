@@ -56,8 +56,8 @@ pub enum JoinError {
     #[error("{0}")]
     Refused(String),
     #[error(
-        "no node of the cluster could be asked ({0}); nothing was changed; check that TCP {1} can be reached from here \
-         and start again with the same token"
+        "no node of the cluster could be asked ({0}); nothing was changed; check that TCP {1} can be reached from \
+         here, also with large packets (MTU), and start again with the same token"
     )]
     Unreachable(String, String),
     #[error("the answer of {0} is not understood; nothing was changed; is it of another release?")]
@@ -390,7 +390,7 @@ impl Joins {
 
 #[cfg(test)]
 mod tests {
-    use super::{line, spread};
+    use super::{JoinError, line, spread};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::NODE_ADDRESSES_MAX;
     use ringfort_base::listen;
@@ -408,6 +408,12 @@ mod tests {
         let (command, devices) = of("http://127.0.0.1:7481");
         assert_eq!(command, "ringfort run --join TOKEN", "several on one machine");
         assert!(devices.contains("cannot reach it") && devices.contains("--listen https://0.0.0.0:7480"), "{devices}");
+    }
+
+    #[test]
+    fn a_join_without_an_answer_names_the_port_and_large_packets() {
+        let message = JoinError::Unreachable("no answer in time".to_owned(), "n1:7400".to_owned()).to_string();
+        assert!(message.contains("TCP n1:7400 can be reached from here, also with large packets (MTU)"), "{message}");
     }
 
     #[test]
