@@ -43,6 +43,7 @@ mod apps {
     mod site_values;
     mod test_command;
     mod tries;
+    mod untrusted_upload;
     mod upgrades;
 }
 
@@ -72,6 +73,7 @@ mod browser {
     mod fields;
     mod files;
     mod first;
+    mod https_proxy;
     mod hub;
     mod pages;
     mod people;
@@ -112,6 +114,7 @@ mod cluster {
     mod aged;
     mod availability;
     mod bad_peers;
+    mod balancer;
     mod control;
     mod control_files;
     mod converge;
@@ -163,6 +166,7 @@ mod diagnostics {
     mod misconfiguration;
     mod monitoring;
     mod outcomes;
+    mod plain_relay;
     mod refused_starts;
     mod rescue;
     mod stacks;
@@ -258,6 +262,7 @@ mod register {
 /// Delivery of changes to other systems.
 mod sinks {
     mod api;
+    mod hangs;
     mod long;
     mod pull;
     mod push;
@@ -277,6 +282,7 @@ mod site {
 
 /// Scheduled imports from a URL.
 mod sources {
+    mod hangs;
     mod imports;
 }
 

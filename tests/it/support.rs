@@ -40,6 +40,7 @@ pub mod objects;
 pub mod openapi;
 pub mod peers;
 pub mod process;
+pub mod provider;
 pub mod queues;
 pub mod receiver;
 pub mod register;

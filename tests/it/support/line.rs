@@ -1,4 +1,4 @@
-//! A long line on loopback: it forwards TCP with a delay, and can be cut or narrowed.
+//! A long line on loopback: it forwards TCP with a delay, and can be cut, narrowed or made to hang.
 
 use std::time::Duration;
 
@@ -51,6 +51,16 @@ impl Line {
     /// Changes the delay of open and future connections.
     pub fn set_round_trip(&self, round_trip: Duration) {
         self.one_way.send_replace(round_trip / 2);
+    }
+
+    /// Still accepts connections, but holds back what they send for longer than any test runs.
+    pub fn hang(&self) {
+        self.one_way.send_replace(Duration::from_hours(24));
+    }
+
+    /// Ends [`Self::hang`]. A connection that has sent something meanwhile goes on hanging.
+    pub fn resume(&self) {
+        self.one_way.send_replace(DELAY);
     }
 
     pub fn set(&self, state: State) {

@@ -16,34 +16,41 @@ impl Drop for Daemon {
     }
 }
 
-/// nginx with `proxy_pass` and its defaults.
+/// nginx as a reverse proxy.
 pub struct Proxy {
     pub url: String,
-    nginx: Child,
+    _nginx: Daemon,
 }
 
 impl Proxy {
+    /// With `proxy_pass` and its defaults.
     pub async fn start(dir: &Path, to: &str) -> Self {
-        let address = format!("127.0.0.1:{}", free_ports(1));
+        let port = free_ports(1);
+        let server = format!("server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {to}; }} }}");
+        Self::start_with(dir, &format!("http://127.0.0.1:{port}"), &server).await
+    }
+
+    /// With these directives in its `http` block. They must listen on loopback at the port of `url`.
+    pub async fn start_with(dir: &Path, url: &str, directives: &str) -> Self {
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|kind| format!("{kind}_temp_path {kind};"))
             .concat();
-        let server = format!("server {{ listen {address}; location / {{ proxy_pass {to}; }} }}");
         let config = format!(
-            "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {paths} {server} }}"
+            "daemon off; master_process off; pid nginx.pid; events {{}} http {{ access_log off; {paths} {directives} }}"
         );
         std::fs::write(dir.join("nginx.conf"), config).unwrap();
+
         let mut command = Command::new("/usr/sbin/nginx");
         command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
-        let nginx = spawn_logged(command, &dir.join("nginx.log"));
-        let proxy = Self { url: format!("http://{address}"), nginx };
-        eventually("nginx", async || std::net::TcpStream::connect(&address).ok()).await;
-        proxy
-    }
-}
+        let log = dir.join("nginx.log");
+        let mut nginx = Daemon(spawn_logged(command, &log));
 
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ended = self.nginx.kill().and_then(|()| self.nginx.wait());
+        let port: u16 = url.rsplit(':').next().unwrap().parse().unwrap();
+        eventually("nginx", async || {
+            assert!(nginx.0.try_wait().unwrap().is_none(), "{}", std::fs::read_to_string(&log).unwrap());
+            std::net::TcpStream::connect(("127.0.0.1", port)).ok()
+        })
+        .await;
+        Self { url: url.to_owned(), _nginx: nginx }
     }
 }

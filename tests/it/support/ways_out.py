@@ -1,6 +1,7 @@
 """The other end of a bundle's ways out, on loopback. Writes its ports to DIR/ports, and what it sees to DIR/events as JSON lines.
 
     ways_out.py DIR relay starttls|tls LIMIT [FAULT ...]   aiosmtpd with TLS and login; one FAULT for each mail that is offered
+    ways_out.py DIR plain                                  aiosmtpd that announces STARTTLS and refuses it; a login is optional
     ways_out.py DIR vendor                                 an HTTPS server that takes uploads, and a proxy in front of it
 """
 import asyncio
@@ -25,11 +26,13 @@ def note(event, **fields):
 
 
 class Relay:
+    needs_login = True
+
     def __init__(self, faults):
         self.faults = faults
 
     async def handle_RCPT(self, server, session, envelope, address, options):
-        if not session.authenticated:
+        if self.needs_login and not session.authenticated:
             return "530 5.7.0 Log in first"
         if address.startswith("nobody@"):
             return "550 5.1.1 No such mailbox"
@@ -61,6 +64,15 @@ class Relay:
         return "250 OK"
 
 
+class PlainRelay(Relay):
+    needs_login = False
+
+    async def handle_EHLO(self, server, session, envelope, hostname, responses):
+        session.host_name = hostname
+        # Without a certificate, aiosmtpd answers STARTTLS with 454.
+        return [responses[0], "250-STARTTLS", *responses[1:]]
+
+
 def login(server, session, envelope, mechanism, given):
     ok = given == (b"ringfort", (HERE / "password").read_bytes())
     note("login", ok=ok)
@@ -75,6 +87,13 @@ async def relay(kind, limit, *faults):
         return SMTP(handler, hostname="localhost", data_size_limit=int(limit), authenticator=login, **tls)
 
     return [await asyncio.get_running_loop().create_server(talk, "127.0.0.1", 0, ssl=TLS if wrapped else None)]
+
+
+async def plain():
+    def talk():
+        return SMTP(PlainRelay([]), hostname="localhost", authenticator=login, auth_require_tls=False)
+
+    return [await asyncio.get_running_loop().create_server(talk, "127.0.0.1", 0)]
 
 
 async def vendor():
@@ -103,7 +122,7 @@ async def vendor():
 
 
 async def main():
-    servers = await {"relay": relay, "vendor": vendor}[sys.argv[2]](*sys.argv[3:])
+    servers = await {"relay": relay, "plain": plain, "vendor": vendor}[sys.argv[2]](*sys.argv[3:])
     (HERE / "ports").write_text(json.dumps([server.sockets[0].getsockname()[1] for server in servers]))
     await asyncio.Future()
 
