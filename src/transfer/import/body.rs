@@ -112,6 +112,7 @@ struct FirstFields {
     rows: u64,
     some_lack_digits: bool,
     some_have_spaces: bool,
+    some_follow_blank_line: bool,
 }
 
 impl FirstFields {
@@ -243,8 +244,8 @@ impl<R: BufRead> Body<R> {
 
     /// Compares the row with those above it. Only a row of data becomes part of that comparison.
     fn doubt_of_shape(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
-        self.is_in_footer = self.is_in_footer || is_row_count(&self.current) || self.begins_footer(row, columns)?;
-        if self.is_in_footer {
+        self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
+        if self.is_in_footer || is_row_count(&self.current) {
             return Ok(Some(Doubt::Footer));
         }
         if self.is_labelled(columns)? {
@@ -252,6 +253,7 @@ impl<R: BufRead> Body<R> {
         }
 
         self.first_fields.add(self.current.get(0).unwrap_or_default().trim());
+        self.first_fields.some_follow_blank_line |= row.follows_blank_line;
         self.fewest_values = self.fewest_values.min(values(&self.current).count());
         Ok(None)
     }
@@ -262,17 +264,44 @@ impl<R: BufRead> Body<R> {
         let is_sparse = values(&self.current).count() < self.fewest_values.min(columns);
         let is_unusual = self.first_fields.is_unusual(first);
         if !names_total(first) {
-            // No row of one column can be sparse. There the second sign is a sentence at the end of a list of ids.
-            let is_sentence_below_ids = columns == 1 && first.contains(' ') && !self.first_fields.some_lack_digits;
-            return Ok(is_unusual && (is_sparse || (is_sentence_below_ids && self.read_ahead(0)?.is_none())));
+            return Ok(is_unusual && is_sparse);
         }
         Ok(is_sparse || is_unusual || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
+    }
+
+    /// No row of one column is emptier than another. There a footer consists of sentences below a list of single words, or
+    /// below an empty line.
+    fn begins_footer_of_list(&mut self, row: RowInfo) -> io::Result<bool> {
+        let is_sentence = |fields: &Fields| values(fields).any(|text| text.contains(' '));
+        let fields = &self.first_fields;
+        let words = values(&self.current).flat_map(str::split_whitespace).count();
+        // Two words below single ones are often a name, such as `New York`.
+        let is_unusual = fields.show_pattern() && !fields.some_have_spaces && (words > 2 || !fields.some_lack_digits);
+        if !is_sentence(&self.current)
+            || !(is_unusual
+                || is_row_count(&self.current)
+                || (row.follows_blank_line && !fields.some_follow_blank_line))
+        {
+            return Ok(false);
+        }
+
+        for index in 0..FOOTER_ROWS_MAX as usize {
+            match self.read_ahead(index)? {
+                None => return Ok(true),
+                Some(fields) if !is_sentence(fields) => break,
+                Some(_) => {}
+            }
+        }
+        Ok(false)
     }
 
     /// Whether the file ends with rows that are emptier than all above, and begin with a sentence or below an empty line.
     fn begins_footer(&mut self, row: RowInfo, columns: usize) -> io::Result<bool> {
         let count = values(&self.current).count();
         let fewest = self.fewest_values;
+        if columns == 1 && fewest == 1 {
+            return self.begins_footer_of_list(row);
+        }
         if count >= fewest || fewest == usize::MAX {
             return Ok(false);
         }

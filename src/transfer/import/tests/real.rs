@@ -127,6 +127,16 @@ fn a_footer_below_one_column_is_rejected() {
         assert!(rows.len() == 4 && rows[3].contains("a footer;"), "{rows:?}");
     }
 
+    for (text, stored) in [
+        ("name\nBonn\nEssen\nUlm\n\n3 rows selected.\n", 3),
+        ("id\n1\n2\n3\n\n3 rows selected.\n\nElapsed: 00:00:00.01\n", 3),
+        ("name\nAnna\nBert\nCarl\nEnd of report\n", 3),
+        ("name\napple\n(12 pack)\nbeer\nwine\ncider\n", 4),
+    ] {
+        let rows = csv(text.as_bytes()).unwrap();
+        assert_eq!(rows.iter().filter(|row| row.contains("={")).count(), stored, "{rows:?}");
+    }
+
     let rows = csv(b"city\nBonn\nEssen\nUlm\nNew York\n").unwrap();
     assert!(rows.iter().all(|row| row.contains("={")), "{rows:?}");
 }
