@@ -59,14 +59,14 @@
     const local = new Date(+at + ahead).toISOString().replace("T", " ").replace(/(\.000)?Z/, "");
     field.value = `${local} ${ahead ? offsetOf(ahead) : "UTC"}`;
   };
-  each(document, "[data-time~=local]", toLocal);
-  each(document, "[data-time]", (field) => {
+  const addCalendars = () => each(document, "[data-time]:has(+ button[hidden])", (field) => {
+    if (field.dataset.time.includes("local")) toLocal(field);
     const complete = () => withZone(field, field.dataset.time.includes("utc"));
     const button = field.nextElementSibling;
     const picker = Object.assign(document.createElement("input"), { type: "datetime-local", tabIndex: -1, ariaHidden: "true" });
     picker.setAttribute("form", "");
     field.type = "text";
-    if (field.value === field.defaultValue) withZone(field, true);
+    if (field.value === field.defaultValue && !field.form.querySelector("#refusal")) withZone(field, true);
     button.hidden = false;
     button.after(picker);
     for (const opener of [button, picker]) opener.addEventListener("click", () => {
@@ -77,6 +77,7 @@
     field.addEventListener("change", complete);
     field.form.addEventListener("submit", complete);
   });
+  addCalendars();
 
   const wake = (root) => {
     times(root);
@@ -222,6 +223,11 @@
     }
   });
 
+  // The second half of a double click would repeat the action, or be refused as a change by somebody else.
+  document.addEventListener("click", (event) => {
+    if (event.detail > 1 && event.target.closest("button")?.form) event.preventDefault();
+  });
+
   // A browser shows next to nothing while it sends a large file.
   document.addEventListener("submit", ({ target: form }) => {
     if (form.enctype !== "multipart/form-data" || form.querySelector("[data-sending]")) return;
@@ -240,7 +246,8 @@
   // Live figures. A stream disconnects while the page is hidden or paused, and reconnects by itself.
   const SILENCE_MS = 11000; // two heartbeats and a little
   const RETRY_MS = 2000;
-  const state = { last: 0, since: 0, paused: false };
+  const state = { last: 0, since: 0, paused: false, problem: "" };
+  const isLive = "followsStream" in document.body.dataset;
   const streams = new Set();
   class Stream extends EventTarget {
     constructor(url) {
@@ -248,7 +255,10 @@
       this.url = url;
       this.names = new Set();
       streams.add(this);
-      this.addEventListener("beat", () => { state.since = state.last = Date.now(); });
+      this.addEventListener("beat", () => {
+        state.last = Date.now();
+        if (!state.problem) state.since = state.last;
+      });
       this.addEventListener("end", reloadSignedOut);
       this.wake();
     }
@@ -279,13 +289,19 @@
   }
   const tell = () => {
     if (!streams.size || !$("live")) return;
-    const fresh = Date.now() - state.last < SILENCE_MS;
-    const since = state.since ? " since " + clock.format(state.since) : "";
+    const fresh = Date.now() - state.last < SILENCE_MS && !state.problem;
+    const since = " since " + clock.format(state.since || began);
+    const isFollowing = isLive || follow.stream;
     const [name, kind, icon, text] = state.paused ? ["paused", "", "pause", "Paused" + since]
-      : fresh ? ["live", "ok", "live", "Live"]
-      : document.hidden || Date.now() - began < SILENCE_MS && !state.since ? ["connecting", "", "clock", "Connecting"]
+      : fresh && isFollowing ? ["live", "ok", "live", "Live"]
+      : fresh ? ["live", "", "clock", "As of " + clock.format(began)]
+      : document.hidden || Date.now() - began < SILENCE_MS && !state.last && !state.since ? ["connecting", "", "clock", "Connecting"]
       : ["stale", "bad", "warn", "Stale" + since];
     document.documentElement.dataset.live = name;
+
+    const outdated = `This page has not been updated${since}. ${state.problem}`;
+    $("outdated").hidden = !isFollowing || name !== "stale";
+    if ($("outdated").textContent !== outdated) $("outdated").textContent = outdated;
     $("live").hidden = false;
     const mark = $("live-state").firstElementChild;
     if (mark.dataset.says === text) return;
@@ -327,67 +343,64 @@
   };
   document.addEventListener("click", (event) => { if (event.target.closest("#follow")) followKeys(!follow.stream); });
   document.addEventListener("htmx:after:history:push", () => { if (follow.stream) followKeys(true); });
-  // When a piece of the page is replaced, what is open stays open, and fields keep their input and the focus.
+
+  // An update changes only the nodes that differ, so focus, selection, input and unfolded parts stay.
   const edited = new WeakSet();
-  document.addEventListener("input", (event) => edited.add(event.target));
-  const fieldsOf = (root) => [...root.querySelectorAll("form :is(input, select, textarea)")];
-  // Hidden values count, so that a confirmation of one plan is not carried over to the next.
-  const identity = (field) => JSON.stringify([
-    field.form.getAttribute("action"), field.name, field.matches("[type=checkbox], [type=radio]") && field.value,
-    [...field.form.querySelectorAll("[type=hidden]")].map((hidden) => hidden.value),
+  document.addEventListener("input", ({ target: { form } }) => {
+    if (!form) return;
+    edited.add(form);
+    each(document, "[data-describes]", (description) => { description.hidden ||= description.dataset.describes === form.id; });
+  });
+  const identity = (form) => JSON.stringify([
+    form.getAttribute("action"),
+    [...form.querySelectorAll("[type=hidden]:not([data-version], [name^=_])")].map((hidden) => hidden.value),
   ]);
-  const postponed = new Map();
-  const update = (fragment, html) => {
-    clearTimeout(postponed.get(fragment));
-    // A click is lost if its button is replaced between press and release.
-    if (fragment.matches(":active")) {
-      postponed.set(fragment, setTimeout(() => update(fragment, html), 100));
-      return;
-    }
-
-    const active = document.activeElement;
-    const inUse = fieldsOf(fragment).filter((field) => edited.has(field) || field === active);
-    const fields = new Map(inUse.map((field) => [identity(field), field]));
-    const focus = fragment.contains(active) && active.closest("[id]")?.id;
-    const open = [...fragment.querySelectorAll("details[open][id]")].map((details) => details.id);
-    const verdict = $("verdict")?.textContent;
-
-    fragment.innerHTML = html;
-
-    open.forEach((id) => { if ($(id)) $(id).open = true; });
-    if (focus && $(focus)) ($(focus).matches("details") ? $(focus).firstElementChild : $(focus)).focus({ preventScroll: true });
-    for (const fresh of fieldsOf(fragment)) {
-      const old = fields.get(identity(fresh));
-      if (!old) continue;
-      // The old element has the caret too. A list gets the new choices.
-      if (old.options) {
-        const chosen = [...fresh.options].some((option) => option.value === old.value) ? old.value : fresh.value;
-        old.replaceChildren(...fresh.children);
-        old.value = chosen;
+  htmx.registerExtension("forms", {
+    htmx_before_morph_node(form, { newNode }) {
+      if (!(form instanceof HTMLFormElement) || !edited.has(form)) return true;
+      if (identity(form) !== identity(newNode)) {
+        // A confirmation of one plan must not be carried over to the next.
+        form.reset();
+        edited.delete(form);
+        return true;
       }
-      fresh.replaceWith(old);
-      if (old === active) old.focus({ preventScroll: true });
-    }
+      // An edit stays based on the values that it began with, so that the server notices a newer change.
+      return !("edit" in form.dataset || form.querySelector("[data-version], [data-sending]"));
+    },
+  });
+  const update = async (target, html) => {
+    const fresh = document.createElement("template");
+    fresh.innerHTML = html;
+    wake(fresh.content);
+
+    const verdict = $("verdict")?.textContent;
+    await htmx.swap({ sourceElement: target, target, text: fresh.innerHTML, swap: "innerMorph ignoreTitle:true" });
     if (verdict && $("verdict") && $("verdict").textContent !== verdict) $("announce").textContent = $("verdict").textContent;
-    wake(fragment);
-    tell();
+    addCalendars();
   };
   if (document.body.dataset.stream) {
     const stream = new Stream(document.body.dataset.stream);
-    each(document, "[data-fragment]", (fragment) => {
-      stream.addEventListener(fragment.dataset.fragment, (event) => update(fragment, event.data));
-    });
+    for (const id of ["frame", "main"]) stream.addEventListener(id, ({ data }) => update($(id), data));
+    stream.addEventListener("problem", ({ data }) => { state.problem = data; });
+    stream.addEventListener("beat", tell);
   }
 
-  // These refusals come as the page with the error in place. Any other error page lacks the part that was requested.
-  const SHOWN_REFUSALS = [409, 412, 422];
+  // A refused search or update comes as a page without the part that was requested, so only its reason is shown.
   document.addEventListener("htmx:before:swap", (event) => {
-    const { status } = event.detail.ctx.response;
-    if (status >= 400 && !SHOWN_REFUSALS.includes(status)) event.preventDefault();
-    if (status === 401) reloadSignedOut();
+    const { response, text, target } = event.detail.ctx;
+    if (!response) return;
+    if (response.status === 401) reloadSignedOut();
+    $("refusal")?.remove();
+    if (response.status < 400) return;
+
+    event.preventDefault();
+    const page = new DOMParser().parseFromString(text, "text/html");
+    const reason = page.querySelector("#refusal, .lead")?.textContent ?? `The request failed with ${response.status}.`;
+    target.before(Object.assign(document.createElement("p"), { id: "refusal", className: "wrong", role: "alert", textContent: reason }));
   });
   document.addEventListener("htmx:after:process", (event) => wake(event.target));
 
+  $("refusal")?.scrollIntoView({ block: "center" });
   wake(document);
   setInterval(() => times(document), 10000);
 })();

@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Uri, header};
+use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use futures_util::stream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -25,6 +23,7 @@ use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::view::MachineBackups;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
 use ringfort_base::redact::Redacted;
+use ringfort_http::attachment;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -123,15 +122,8 @@ pub struct Promotion {
 }
 
 fn download_response(name: &str, chunks: Pieces) -> Response {
-    let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| Some((chunks.recv().await?, chunks))));
     let media_type = if name.ends_with(backup::ENCRYPTED) { "application/octet-stream" } else { "application/gzip" };
-    let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
-    let headers = [
-        (header::CONTENT_TYPE, HeaderValue::from_static(media_type)),
-        (header::CONTENT_DISPOSITION, disposition.unwrap_or(HeaderValue::from_static("attachment"))),
-        (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
-    ];
-    (headers, body).into_response()
+    attachment::stream(name, media_type, chunks)
 }
 
 pub async fn create_and_download(

@@ -91,7 +91,7 @@ fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
                 "there is no current result; read the sources now, compute it, and PUT it here with the header \
                  Ringfort-Ticket",
             );
-            problem.members.insert("ticket".to_owned(), ticket.as_str().into());
+            problem.members.get_or_insert_default().insert("ticket".to_owned(), ticket.as_str().into());
             ([(TICKET, ticket)], problem).into_response()
         }
         Lookup::Computing(_) => {

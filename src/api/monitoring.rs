@@ -52,8 +52,7 @@ async fn availability(State(node): State<Node>) -> Json<AvailabilityView> {
 }
 
 async fn verdict(State(node): State<Node>) -> Json<Verdict> {
-    let snapshot = node.trends.snapshot().await;
-    Json(Verdict::of(snapshot.as_deref(), &node.alarms.list_for_verdict().await, &node.control.node_names()))
+    Json(node.verdicts.current().await)
 }
 
 async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {

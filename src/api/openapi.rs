@@ -99,12 +99,11 @@ pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
             document (RFC 9457) that has a stable code and states whether anything was changed.",
         "license": { "name": "Apache-2.0 OR MIT" },
     });
-    let session =
-        "A console session. Over plain HTTP on loopback, the cookie is named `ringfort-` plus the cluster's id";
+    let session = "A console session. CLUSTER is the cluster's id. Over plain HTTP the name lacks `__Host-`";
     let bearer = "A token from `ringfort token create`, or the JWT of a device in a fleet";
     let schemes = json!({
         "bearer": { "type": "http", "scheme": "bearer", "description": bearer },
-        "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort", "description": session },
+        "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session },
     });
     let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
     OpenApiDocument { openapi: "3.1.0", info, servers: json!([{ "url": "/" }]), paths, components }

@@ -57,7 +57,8 @@ pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let text = node.status.metrics() + &node.trends.prometheus();
+    let verdict = node.verdicts.prometheus().await;
+    let text = node.status.metrics() + &node.trends.prometheus() + &verdict;
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 

@@ -58,6 +58,7 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
         node: query.number("node")?.map(NodeId),
         kind,
         limit,
+        ..every
     };
     Ok(Json(node.timeline.view(&filter).await))
 }

@@ -56,17 +56,22 @@ impl ReportedFailure {
 
 impl Failure {
     /// A key for grouping failures of the same kind at the same source location. It omits the error message, which
-    /// varies with the data.
-    pub(crate) fn grouping_key(&self) -> String {
+    /// varies with the data. A thrown value without a stack has only its redacted text to tell it from others.
+    pub(crate) fn grouping_key(&self, package: &Package) -> String {
         let Self::Call(cause, thrown) = self else { return self.describe(|_| String::new()) };
-        let frames = thrown.stack.lines().filter(|line| Frame::parse(line).is_some());
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
             // The interrupt can hit a loop at any instruction, so compare only the line of the innermost frame.
-            return format!("{cause:?} {:?}", frames.filter_map(Frame::parse).map(|frame| frame.line).next());
+            return format!("{cause:?} {:?}", thrown.stack.lines().find_map(Frame::parse).map(|frame| frame.line));
         }
 
-        let locations = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
-        let locations: String = locations.collect();
+        let origin = |error: &ThrownError| match &package.source {
+            Some(source) if error.stack.is_empty() => source.redacted_error(error),
+            _ => {
+                let frames = error.stack.lines().filter(|line| Frame::parse(line).is_some());
+                frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next()).collect()
+            }
+        };
+        let locations: String = [thrown].into_iter().chain(thrown.causes.first()).map(origin).collect();
         // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after the method has
         // returned. Such a stack has no app frames, so compare the prelude's frames.
         let prelude_frames = thrown.stack.lines().filter(|line| locations.is_empty() && line.contains("ringfort/"));
@@ -108,6 +113,10 @@ impl Failure {
         if let Self::Call(_, thrown) = self { &thrown.stack } else { "" }
     }
 
+    fn causes(&self) -> &[ThrownError] {
+        if let Self::Call(_, thrown) = self { &thrown.causes } else { &[] }
+    }
+
     pub(crate) fn full_text(&self, package: &Package) -> String {
         let error = |it: &ThrownError| {
             if it.class.is_empty() {
@@ -116,7 +125,11 @@ impl Failure {
                 format!("{}: {}{}", it.class, it.message, advice_for(it))
             }
         };
-        let text = format!("{}\n{}", self.describe(error), self.stack());
+
+        let mut text = format!("{}\n{}", self.describe(error), self.stack());
+        for cause in self.causes() {
+            text = format!("{}\nCaused by {}\n{}", text.trim_end(), error(cause), cause.stack);
+        }
         package.source.as_ref().map(|source| source.map_stack_traces(text.trim_end())).unwrap_or(text)
     }
 
@@ -137,7 +150,13 @@ impl Failure {
         let app_frame = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
         let location = app_frame.map(|frame| format!(", at {frame}")).unwrap_or_default();
         let what = self.describe(|thrown| source.map(|source| source.redacted_error(thrown)).unwrap_or_default());
-        let reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
+
+        let mut reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
+        for (cause, source) in self.causes().iter().filter_map(|cause| Some((cause, source?))) {
+            let location = source.redacted_frames(&cause.stack).first().map(|frame| format!(", at {frame}"));
+            reason += &format!("; caused by {}{}", source.redacted_error(cause), location.unwrap_or_default());
+        }
+
         let log = log.iter().map(|entry| entry.redacted(source)).collect();
         let version = package.manifest.version.clone();
         RedactedFailure { version, reason, backtrace, log, repeats: RepeatCounter::default() }

@@ -257,8 +257,9 @@ impl Host {
         let describe = move || {
             let public = failure.redacted(&version.package, &log);
 
+            let key = failure.grouping_key(&version.package);
             let mut record = version.record.lock();
-            let reported = record.failures.entry(failure.grouping_key()).or_default();
+            let reported = record.failures.entry(key).or_default();
             reported.reason.clone_from(&public.reason);
             Ok((RedactedFailure { repeats: reported.repeats.clone(), ..public }, failure.into_native_stack()))
         };

@@ -16,6 +16,8 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::app::PackageId;
 
 const INDEX: &str = "index.html";
+/// The empty shell of pages whose `index.html` is prerendered.
+const SHELL: &str = "200.html";
 /// A smaller file fits into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
 /// The earlier versions whose files stay in memory, because open tabs still request their scripts.
@@ -54,7 +56,7 @@ pub struct Lookup<'p> {
 
 pub enum Target<'p> {
     File(&'p Asset),
-    /// The nearest `index.html`, whose script routes the path.
+    /// The nearest `200.html` or `index.html`, whose script routes the path.
     Fallback(&'p Asset),
     /// `404.html`, which shows that the pages have no router of their own.
     NotFound(&'p Asset),
@@ -96,7 +98,8 @@ impl Pages {
         // A public path must reveal neither a private index, nor a file that was private in its own version.
         let found = if is_navigation {
             let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
-            directories.find_map(|directory| assets.get(&format!("{directory}/{INDEX}")))
+            directories
+                .find_map(|directory| [SHELL, INDEX].iter().find_map(|it| assets.get(&format!("{directory}/{it}"))))
         } else {
             self.earlier.iter().find_map(|version| version.assets.get(&*name)).filter(|it| it.is_part_of_page())
         };

@@ -169,11 +169,24 @@ impl Source {
         let known = known
             .or_else(|| message.strip_prefix(RETURNED_STATUS_PREFIX).is_some_and(is_status).then(|| message.clone()));
         let known = known.or_else(|| self.find_message_template(stack, message));
+        let known = known.or_else(|| self.redacted_object(message).filter(|_| stack.is_empty()));
         format!(
             "{}: {}",
             class.unwrap_or("a value"),
             self.find_literal(message).or(known.as_deref()).unwrap_or(WITHHELD)
         )
+    }
+
+    /// The members of a thrown object, which arrives as JSON, as far as the code has both their names and their values.
+    fn redacted_object(&self, json: &str) -> Option<String> {
+        const MEMBERS_MAX: usize = 8;
+
+        let object: serde_json::Map<_, _> = serde_json::from_str(json).ok()?;
+        let members = object.iter().take(MEMBERS_MAX).filter_map(|(name, value)| {
+            Some(format!("{}: \"{}\"", self.find_identifier(name)?, self.find_literal(value.as_str()?)?))
+        });
+        let members: Vec<_> = members.collect();
+        (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
     /// The constant parts of the literal that built `message`, at one of the innermost frames. They tell apart the errors
@@ -238,8 +251,7 @@ mod tests {
                 source.redacted_error(&ThrownError {
                     class: class.into(),
                     message: message.into(),
-                    stack: String::new(),
-                    export: None
+                    ..ThrownError::default()
                 }),
                 public
             );

@@ -481,7 +481,7 @@ impl Version {
             }
         };
 
-        let identity = failure.grouping_key();
+        let identity = failure.grouping_key(&self.package);
         let mut record = self.record.lock();
         let component = match &failure {
             Failure::Call(_, thrown) => ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER)),

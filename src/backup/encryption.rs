@@ -74,6 +74,6 @@ pub fn decrypting_reader<'r>(
             reader: Box::new(age_key::decrypt(key_file, whole)?),
             public_keys: age_key::public_keys(key_file),
         }),
-        None => Err("this backup is encrypted; give the file with its private key (`--key`)".to_owned()),
+        None => Err("this backup is encrypted; give the file with its private key (`--key FILE`)".to_owned()),
     }
 }

@@ -247,7 +247,10 @@ impl Backups {
         let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
         if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
             let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
-            return Err(refusal_error(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
+            let flag = if wanted.is_empty() && options.bucket.is_some() { "--bucket" } else { "--without" };
+            return Err(refusal_error(format!(
+                "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved}"
+            )));
         }
         if let Some(bucket) = &options.bucket
             && wanted.iter().any(|head| head.left_out)

@@ -20,6 +20,7 @@ use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
+use ringfort_base::socket_path::SocketPath;
 use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::{RequestBody, Response, Stream, full_body};
 use ringfort_net::{client, resolve};
@@ -166,7 +167,8 @@ impl Client {
             Target::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
             Target::Tls(host, port) => self.connect_tls(host, *port).await?,
             Target::Socket(path) => {
-                Box::new(UnixStream::connect(path).await.map_err(|error| self.unreachable(&error))?)
+                let address = SocketPath::new(path).map_err(|error| self.unreachable(&error))?;
+                Box::new(UnixStream::connect(&address).await.map_err(|error| self.unreachable(&error))?)
             }
         };
         let open = client::Connection::open(stream).await.map_err(|error| self.broke(&error))?;

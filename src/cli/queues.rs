@@ -33,6 +33,13 @@ pub enum QueueCommand {
     },
     #[command(flatten)]
     Manage(manage::ManageCommand),
+    /// List the jobs that are not dead, those that must wait longest first
+    Waiting {
+        /// The queue
+        queue: String,
+    },
+    /// End the back-off or delay of waiting jobs
+    RetryNow(LiveSelection),
     /// List dead jobs with their last errors
     Dead {
         /// The queue
@@ -43,17 +50,34 @@ pub enum QueueCommand {
     /// Remove dead jobs
     Drop(Selection),
     /// Remove jobs that are not dead
-    #[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group"]))]
-    Cancel {
-        /// The queue
-        queue: String,
-        /// One job
-        #[arg(long)]
-        id: Option<String>,
-        /// The jobs of one group
-        #[arg(long)]
-        group: Option<String>,
-    },
+    Cancel(LiveSelection),
+}
+
+#[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("which").required(true).args(["id", "group"]))]
+pub struct LiveSelection {
+    /// The queue
+    queue: String,
+    /// One job
+    #[arg(long)]
+    id: Option<String>,
+    /// The jobs of one group
+    #[arg(long)]
+    group: Option<String>,
+}
+
+impl From<&LiveSelection> for Selection {
+    fn from(LiveSelection { queue, id, group }: &LiveSelection) -> Self {
+        Self { queue: queue.clone(), id: id.clone(), group: group.clone(), all: false }
+    }
+}
+
+/// Which jobs of a queue to list.
+#[derive(Clone, Copy)]
+enum Listing<'g> {
+    Group(&'g str),
+    Waiting,
+    Dead,
 }
 
 #[derive(Args, Debug)]
@@ -117,18 +141,19 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
     match command {
         QueueCommand::Put(job) => put(&connect()?, job, as_json).await,
         QueueCommand::Work(options) => Box::pin(work::run(connect, options)).await,
-        QueueCommand::Ls { queue: Some(queue), group: group @ Some(_) } => {
-            list(&connect()?, queue, group.as_deref(), as_json).await
+        QueueCommand::Ls { queue: Some(queue), group: Some(group) } => {
+            list(&connect()?, queue, Listing::Group(group), as_json).await
         }
         QueueCommand::Ls { queue, .. } => print_counts(&connect()?, queue.as_deref(), as_json).await,
         QueueCommand::Manage(command) => manage::run(&connect()?, command, as_json).await,
-        QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
+        QueueCommand::Waiting { queue } => list(&connect()?, queue, Listing::Waiting, as_json).await,
+        QueueCommand::RetryNow(which) => {
+            change_jobs(&connect()?, &which.into(), ("/waiting/retry", "retried"), as_json).await
+        }
+        QueueCommand::Dead { queue } => list(&connect()?, queue, Listing::Dead, as_json).await,
         QueueCommand::Retry(which) => change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
         QueueCommand::Drop(which) => change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
-        QueueCommand::Cancel { queue, id, group } => {
-            let which = Selection { queue: queue.clone(), id: id.clone(), group: group.clone(), all: false };
-            change_jobs(&connect()?, &which, ("/cancel", "cancelled"), as_json).await
-        }
+        QueueCommand::Cancel(which) => change_jobs(&connect()?, &which.into(), ("/cancel", "cancelled"), as_json).await,
     }
 }
 
@@ -173,15 +198,16 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
     if lines.is_empty() { Ok(()) } else { Err(Failure::new(Exit::TryAgain, lines.join("\n"))) }
 }
 
-/// Lists the jobs of `group`, or all dead jobs of the queue if `group` is `None`.
-async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) -> Done {
+async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool) -> Done {
+    let (suffix, group, empty_message) = match listing {
+        Listing::Group(group) => ("/jobs", Some(group), "This group has no job."),
+        Listing::Waiting => ("/waiting", None, "No job waits."),
+        Listing::Dead => ("/dead", None, "No job is dead."),
+    };
+
     let mut all = Jobs::default();
     loop {
-        let path = queue_api_path(
-            queue,
-            group.map_or("/dead", |_| "/jobs"),
-            &[("group", group), ("after", all.next.as_deref())],
-        );
+        let path = queue_api_path(queue, suffix, &[("group", group), ("after", all.next.as_deref())]);
         let page = parse_jobs(client.send(Method::GET, &path, &[], full_body("")).await?).await?;
         all.jobs.extend(page.jobs);
         all.next = page.next;
@@ -211,7 +237,6 @@ async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) 
     if as_json {
         output::line(serde_json::to_string(&all).unwrap_or_default().replace(['\n', '\r', '\t'], " "));
     } else {
-        let empty_message = group.map_or("No job is dead.", |_| "This group has no job.");
         table::print_table(
             all.jobs,
             ["ID", "GROUP", "STATE", "TRIES", "PUT", "EXPIRES", "JOB", "LAST ERROR"],

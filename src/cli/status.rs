@@ -80,6 +80,10 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
 
 fn show_verdict(verdict: &Verdict) {
     output::line(cell(&verdict.text));
+    if let Some(crash) = &verdict.crash {
+        output::line(format_args!("  `ringfort crashes show {}` has its report.", crash.id.as_str()));
+    }
+
     // Below a failure, a mere change of rate would read as one of its causes.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict.causes.iter().filter(|it| !has_fault || it.impact != Impact::Changed);

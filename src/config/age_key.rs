@@ -39,7 +39,7 @@ pub fn encrypt<W: Write>(keys: &[AgeKey], to: W) -> io::Result<StreamWriter<W>> 
 /// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
 pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>, String> {
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
-        return Err("the key file has a passphrase; give `--key <(age --decrypt FILE)`".to_owned());
+        return Err("the key file has a passphrase; give the output of `age --decrypt FILE` in its place".to_owned());
     }
     let text = ascii_text(key_file);
     let classic = text

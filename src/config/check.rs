@@ -159,11 +159,18 @@ pub(super) fn check_check_in_interval(value: &str) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| format!("`{value}` is not between 5s and 1d"))
 }
 
+/// A mail relay without TLS.
+pub(crate) const PLAIN_RELAY_SCHEME: &str = "smtp+plain://";
+
 pub(super) fn check_relay(value: &str) -> Result<(), String> {
     let good = value.is_empty()
-        || ["smtp://", "smtps://"].iter().any(|scheme| value.len() > scheme.len() && value.starts_with(scheme));
+        || ["smtp://", "smtps://", PLAIN_RELAY_SCHEME]
+            .iter()
+            .any(|scheme| value.len() > scheme.len() && value.starts_with(scheme));
     let good = good && !value.contains('@');
-    good.then_some(()).ok_or_else(|| "write it as smtps://HOST or smtp://HOST, and the user in `mail_user`".to_owned())
+    good.then_some(()).ok_or_else(|| {
+        "write it as smtps://HOST, smtp://HOST or smtp+plain://HOST, and the user in `mail_user`".to_owned()
+    })
 }
 
 pub(super) fn check_syslog(value: &str) -> Result<(), String> {

@@ -306,7 +306,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
     KeyDefinition {
         name: "mail_server",
         default: "",
-        help: "the site's mail relay: smtps://HOST (port 465), or smtp://HOST with STARTTLS (port 587); add :25 for another port",
+        help: "the site's mail relay: smtps://HOST (port 465), smtp://HOST with STARTTLS (port 587), or smtp+plain://HOST without TLS and login (port 25); add :PORT for another port",
         live: true,
         check: check_relay,
     },

@@ -126,8 +126,13 @@ pub fn why_not_shared(name: &str) -> String {
 
 /// The format level at which every machine heeds this setting.
 #[must_use]
-pub fn level(key: &str) -> Level {
-    if ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) { Level::FOUR } else { Level::OLDEST }
+pub fn level(key: &str, value: &str) -> Level {
+    let is_plain_relay = key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
+    if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
+        Level::FOUR
+    } else {
+        Level::OLDEST
+    }
 }
 
 /// Whether a key can be set and never read.

@@ -10,9 +10,12 @@ use crate::crashes::Group;
 use crate::logs::Row;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{alarms, crashes, logs, page, show};
+use ringfort_base::id::NodeId;
+use ringfort_base::search::Phrase;
 use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 
 /// The page.
@@ -24,6 +27,7 @@ pub const BACK: [(&str, &str); 4] =
 
 /// Of each kind: the pages of each have all.
 const ROWS_MAX: usize = 15;
+const CRASHES_MAX: usize = 5;
 
 /// What is looked for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -37,7 +41,7 @@ impl Search {
     /// As the address says.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let since = query.text("since")?.filter(|since| !since.is_empty()).unwrap_or("1d").to_owned();
-        Filter::instant(&since).map_err(|why| Problem::bad_request("bad_parameter", format!("`since` is {why}")))?;
+        Filter::instant(&since).map_err(|why| bad_parameter("since", why))?;
         let node = match query.text("node")? {
             None | Some("") => None,
             Some(_) => query.number("node")?,
@@ -78,13 +82,6 @@ struct Activity {
     view: View,
 }
 
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "activity.html", block = "live")]
-pub struct Live {
-    view: View,
-}
-
 struct View {
     search: Search,
     names: Names,
@@ -97,33 +94,28 @@ struct View {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
-    let live = format!("/live?view=activity&{}", search.query());
-    let page = Page { live, ..Page::new(&node, &visit, Section::Diagnostics, "Activity") };
-    page::render(&Activity { page, view: view(&node, search).await })
+    let page = Page::live(&node, &visit, Section::Diagnostics, "Activity");
+    // A search may read all that is kept, which is too much for every update.
+    let page = Page { is_live: page.is_live && search.text.is_empty(), ..page };
+    page::render(&Activity { page, view: view(&node, search).await? })
 }
 
-/// What a live view of it shows.
-pub async fn live(node: &Node, search: Search) -> Live {
-    Live { view: view(node, search).await }
-}
-
-async fn view(node: &Node, search: Search) -> View {
+async fn view(node: &Node, search: Search) -> Result<View, Problem> {
     let names = node.control.node_names();
     // Without a word to look for, only what somebody should know of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
     let (wrong, changes, lines, crashes) =
         tokio::join!(node.alarms.of_all(), changes(node, &search), lines(node, &search, level), found(node, &search));
     let wrong = if search.text.is_empty() { alarms::of_all(&wrong.alarms, &names) } else { Vec::new() };
-    View { wrong, changes, lines, crashes, search, names }
+    Ok(View { wrong, changes, lines: lines?, crashes: crashes?, search, names })
 }
 
 async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let since_ms = Filter::instant(&search.since).unwrap_or_default();
-    let filter = Filter { since_ms, node: search.node.map(ringfort_base::id::NodeId), ..Filter::default() };
-    let wanted = search.text.to_lowercase();
+    let filter =
+        Filter { since_ms, node: search.node.map(NodeId), phrase: Phrase::new(&search.text), ..Filter::default() };
     let mut entries = node.timeline.view(&filter).await.entries;
-    entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
-    if wanted.is_empty() {
+    if search.text.is_empty() {
         crate::inside::timeline::fold_alarms(&mut entries);
     }
     entries.reverse();
@@ -131,16 +123,14 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     entries
 }
 
-async fn lines(node: &Node, search: &Search, level: &str) -> Vec<Row> {
-    let Ok(query) = search.asks(logs::LOGS, level) else { return Vec::new() };
-    logs::newest_rows(node, &query, ROWS_MAX).await
+async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<Row>, Problem> {
+    logs::newest_rows(node, &search.asks(logs::LOGS, level)?, ROWS_MAX).await
 }
 
-async fn found(node: &Node, search: &Search) -> Vec<Group> {
+async fn found(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
     // Its days are whole ones: all that are kept are few.
     let named = Search { since: String::new(), ..search.clone() };
-    let Ok(query) = named.asks(crashes::LIST, "") else { return Vec::new() };
-    let mut groups = crashes::groups(node, &query).await;
-    groups.truncate(ROWS_MAX / 3);
-    groups
+    let mut groups = crashes::groups(node, &named.asks(crashes::LIST, "")?).await?;
+    groups.truncate(CRASHES_MAX);
+    Ok(groups)
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 
+use crate::advice;
 use crate::app::servers::ServerForm;
 use crate::curves::{self, Charts, Curves, Select, TrafficTable};
 use crate::form::Form;
@@ -20,10 +20,8 @@ use ringfort_apps::{package, secrets};
 use ringfort_base::{sort, units};
 use ringfort_diagnostics::series::Range;
 use ringfort_diagnostics::trends::view::LastingChange;
-use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
-use ringfort_http::body;
-use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_hub::view::Pending;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{APP_CALLS, EXPORT, HANDLER, SERVER as SERVER_KIND};
 use ringfort_proto::access::scope::Need;
@@ -42,8 +40,6 @@ pub const SECRET: &str = "/application/secret";
 pub const PAGE: &str = "/application";
 pub const PLAN: &str = "/application/plan";
 pub const LOG: &str = "/application/log";
-const FORM_BYTES_MAX: usize = 32 << 10;
-
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
     ("server-removed", "The server's address and secret are removed."),
@@ -59,6 +55,7 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 #[template(path = "app/page.html")]
 struct AppPage {
     page: Page,
+    pending: Pending,
     status: AppStatus,
     range: Range,
     /// The style and the text of an action's result.
@@ -90,11 +87,11 @@ impl PlanPage {
 }
 
 fn prose(text: &str) -> Prose {
-    Prose::of(&show::sentence(text))
+    Prose::of(&advice::sentence(text))
 }
 
 impl AppPage {
-    async fn new(node: &Node, visit: &Visit, range: Range, refused: Option<&Form>) -> Self {
+    async fn new(node: &Node, visit: &Visit, range: Range) -> Self {
         let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
         let mut causes = snapshot.as_ref().map(|it| it.view.changes.clone()).unwrap_or_default();
         causes.retain(|cause| cause.resources.contains(&Resource::APP));
@@ -112,7 +109,8 @@ impl AppPage {
         ];
 
         Self {
-            page: Page::new(node, visit, Section::App, "App"),
+            page: Page::live(node, visit, Section::App, "App"),
+            pending: node.hub.pending(),
             range,
             notice: None,
             causes,
@@ -120,7 +118,7 @@ impl AppPage {
             charts: curves.charts("Calls", &lines),
             exports: TrafficTable { id: "exports", title: "Exports", rows: exports },
             servers: TrafficTable { id: "server-calls", title: "Calls to servers", rows: servers },
-            forms: status.servers.iter().map(|it| ServerForm::of(node, &it.name, refused)).collect(),
+            forms: status.servers.iter().map(|it| ServerForm::of(node, &it.name)).collect(),
             status,
         }
     }
@@ -138,35 +136,25 @@ impl AppPage {
     }
 }
 
-async fn refuse(node: &Node, visit: &Visit, error: NodeError, form: Option<&Form>) -> Answer {
-    let problem = Problem::from(error);
-    let notice = Some(("bad", format!("Refused: {}.", problem.detail)));
-    page::render_refused(&problem, &AppPage { notice, ..AppPage::new(node, visit, Range::Fine, form).await })
-}
-
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["done", "range"])?;
     let done = page::done_of(&query, SUCCESS_MESSAGES)?;
     let notice = (!done.is_empty()).then(|| ("ok", done.to_owned()));
-    page::render(&AppPage { notice, ..AppPage::new(&node, &visit, overview::range(&query)?, None).await })
+    page::render(&AppPage { notice, ..AppPage::new(&node, &visit, overview::range(&query)?).await })
 }
 
-pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let mut form = Upload::begin(&headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
-    form.fields().await?;
-    match async { node.deployments.plan(receive_package(form).await?.into()).await }.await {
-        Ok(plan) => page::render(&PlanPage::new(&node, &visit, plan)),
-        Err(error) => refuse(&node, &visit, error, None).await,
-    }
+pub async fn plan(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
+    let plan = node.deployments.plan(receive_package(upload).await?.into()).await?;
+    page::render(&PlanPage::new(&node, &visit, plan))
 }
 
 /// The page on which an admin confirms an offer that this machine has just planned.
 pub(crate) fn show_offered_plan(node: &Node, visit: &Visit, plan: Plan, offered_sha256: Option<String>) -> Answer {
-    page::render(&PlanPage { offered_sha256, ..PlanPage::new(node, visit, plan) })
+    page::render_at(PAGE.to_owned(), &PlanPage { offered_sha256, ..PlanPage::new(node, visit, plan) })
 }
 
-async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {
-    let mut chunks = form.file();
+async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
+    let mut chunks = upload.file();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         bytes.extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
@@ -177,19 +165,14 @@ async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {
     Ok(bytes)
 }
 
-pub async fn submit_action(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    match execute_action(&node, &visit, &form).await {
-        // No redirect, because the result may show a sink's secret once.
-        Ok(Some(plan)) => page::render(&PlanPage {
-            page: Page::new(&node, &visit, Section::App, "Deployment"),
-            plan,
-            is_applied: true,
-            offered_sha256: None,
-        }),
-        Ok(None) => Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do")))),
-        Err(error) => refuse(&node, &visit, error, None).await,
-    }
+pub async fn submit_action(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let Some(plan) = Box::pin(execute_action(&node, &visit, &form)).await? else {
+        return Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do"))));
+    };
+
+    // The result may show a sink's secret once.
+    let page = Page::new(&node, &visit, Section::App, "Deployment");
+    page::render_at(PAGE.to_owned(), &PlanPage { page, plan, is_applied: true, offered_sha256: None })
 }
 
 async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
@@ -214,14 +197,13 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
     }
 }
 
-pub async fn submit_server(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name");
     let done = match form.text("do") {
         "test" => {
             let tested = servers::test(&node, &visit.caller, name).await;
             let notice = Some(tested.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))));
-            return page::render(&AppPage { notice, ..AppPage::new(&node, &visit, Range::Fine, None).await });
+            return page::render(&AppPage { notice, ..AppPage::new(&node, &visit, Range::Fine).await });
         }
         "remove" => node.app_servers.set(&visit.caller, name, None).await.map(|()| "server-removed"),
         _ => {
@@ -229,22 +211,16 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, headers: Head
         }
     };
 
-    match done {
-        Ok(done) => Ok(page::see_other(&format!("{PAGE}?done={done}"))),
-        Err(error) => refuse(&node, &visit, error, Some(&form)).await,
-    }
+    Ok(page::see_other(&format!("{PAGE}?done={}", done?)))
 }
 
-pub async fn submit_secret(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+pub async fn submit_secret(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let (value, done) = match (form.text("do"), secrets::from_typed(form.text("value"))) {
         ("remove", _) => (None, "secret-removed"),
         (_, value) if value.is_empty() => return Ok(page::see_other(&format!("{PAGE}?done=unchanged"))),
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 
-    match secrets::set(&node.control, &visit.caller, form.text("name"), value).await {
-        Ok(()) => Ok(page::see_other(&format!("{PAGE}?done={done}"))),
-        Err(error) => refuse(&node, &visit, error, None).await,
-    }
+    secrets::set(&node.control, &visit.caller, form.text("name"), value).await?;
+    Ok(page::see_other(&format!("{PAGE}?done={done}")))
 }

@@ -1,21 +1,19 @@
 //! `/support/check-ins`: the last check-in with the vendor, its offers, and the summary that the site sends.
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::settings::updates;
-use crate::{app, form, page, show};
+use crate::{app, page, show};
 use ringfort_http::problem::Problem;
 use ringfort_hub::offers::{Step, TakenOffer};
 use ringfort_hub::view::HubView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::hub::{Consent, OfferKind, RequestStatus};
-use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/support/check-ins";
 pub const OFFER: &str = "/support/check-ins/offer";
@@ -27,7 +25,6 @@ struct CheckIns {
     hub: HubView,
     summary: String,
     done: &'static str,
-    wrong: String,
 }
 
 impl CheckIns {
@@ -38,7 +35,6 @@ impl CheckIns {
             hub,
             summary: serde_json::to_string_pretty(&summary).unwrap_or_else(|error| error.to_string()),
             done: "",
-            wrong: String::new(),
         }
     }
 
@@ -56,27 +52,18 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&CheckIns { done, ..CheckIns::new(&node, &visit).await })
 }
 
-pub async fn check_in(State(node): State<Node>, visit: Visit) -> Answer {
-    match Box::pin(node.hub.check_in_now()).await {
-        Ok(()) => Ok(page::see_other(&format!("{PATH}?done=checked-in"))),
-        Err(error) => refuse(&node, &visit, error).await,
-    }
+pub async fn check_in(State(node): State<Node>) -> Answer {
+    Box::pin(node.hub.check_in_now()).await?;
+    Ok(page::see_other(&format!("{PATH}?done=checked-in")))
 }
 
 /// Leads to the page on which an admin confirms an uploaded file too.
-pub async fn check_offer(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, form::SMALL_BYTES_MAX).await?;
+pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let unknown = || Problem::bad_request("bad_parameter", "`kind` is `release` or `app`; nothing was changed");
     let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
 
-    match Box::pin(node.hub.take_offer(&visit.caller, kind, Step::Check, (Some(form.text("version")), None))).await {
-        Ok(TakenOffer { plan: Some(plan), sha256, .. }) => app::show_offered_plan(&node, &visit, plan, sha256),
-        Ok(TakenOffer { plan: None, .. }) => Ok(page::see_other(updates::PATH)),
-        Err(error) => refuse(&node, &visit, error).await,
+    match Box::pin(node.hub.take_offer(&visit.caller, kind, Step::Check, (Some(form.text("version")), None))).await? {
+        TakenOffer { plan: Some(plan), sha256, .. } => app::show_offered_plan(&node, &visit, plan, sha256),
+        TakenOffer { plan: None, .. } => Ok(page::see_other(updates::PATH)),
     }
-}
-
-async fn refuse(node: &Node, visit: &Visit, error: NodeError) -> Answer {
-    let wrong = show::sentence(&error.to_string());
-    page::render_refused(&Problem::from(error), &CheckIns { wrong, ..CheckIns::new(node, visit).await })
 }

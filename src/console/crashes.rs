@@ -5,8 +5,10 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
+use crate::logs;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_base::time;
 use ringfort_diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use ringfort_http::crashes;
 use ringfort_http::path::Param;
@@ -34,13 +36,6 @@ const REASON_CHARS: usize = 300;
 #[template(path = "crashes/list.html")]
 struct List {
     page: Page,
-    view: View,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "crashes/list.html", block = "live")]
-pub struct Live {
     view: View,
 }
 
@@ -78,21 +73,14 @@ pub(super) struct Group {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
-    let mut page = Page::new(&node, &visit, Section::Diagnostics, "Crashes");
-    if view.refused.is_empty() {
-        page.live = format!("/live?view=crashes&{}", view.asked.query()).trim_end_matches('&').to_owned();
-    }
+    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Crashes");
+    page.is_live &= view.refused.is_empty();
     page::render(&List { page, view })
 }
 
-/// What a live view of it shows.
-pub async fn live(node: &Node, query: &Query) -> Result<Live, Problem> {
-    Ok(Live { view: view(node, query).await? })
-}
-
-/// Reports that fit, by cause; none where what is asked for is wrong.
-pub(super) async fn groups(node: &Node, query: &Query) -> Vec<Group> {
-    view(node, query).await.map(|view| view.groups).unwrap_or_default()
+/// Reports that fit, by cause.
+pub(super) async fn groups(node: &Node, query: &Query) -> Result<Vec<Group>, Problem> {
+    Ok(view(node, query).await?.groups)
 }
 
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
@@ -124,6 +112,17 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let report = node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await.map_err(Problem::from)?;
     let parts = parts(&report);
     page::render(&One { page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"), report, parts })
+}
+
+impl One {
+    /// The machine's log around the crash. Unlike the report's own lines, it has those of the supervisor.
+    fn logs_url(&self) -> String {
+        const MARGIN_MS: u64 = 60_000;
+
+        let since = time::rfc3339(self.report.at_ms.saturating_sub(5 * MARGIN_MS));
+        let until = time::rfc3339(self.report.at_ms + MARGIN_MS);
+        format!("{}?node={}&since={since}&until={until}", logs::LOGS, self.report.node)
+    }
 }
 
 /// Lines of a report, in the order in which they are read.

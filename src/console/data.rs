@@ -7,12 +7,12 @@ use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use ringfort_node::Node;
 
-use crate::show;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::error::NodeError;
 
 const BUCKET_PARAM: Param = Param::from_pattern(BUCKET);
@@ -21,6 +21,7 @@ pub mod about;
 pub mod buckets;
 pub mod condition;
 pub mod edit;
+pub mod export;
 pub mod fields;
 pub mod files;
 pub mod find;
@@ -117,17 +118,16 @@ pub fn key_of(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// A lifetime as typed into a form; none where the field is empty.
-///
-/// # Errors
-/// A sentence that says what is expected.
-pub fn ttl_ms(text: &str) -> Result<Option<u64>, String> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    // The field stands beside the sentence: its name need not be in it.
-    let wrong = |problem: Problem| show::sentence(problem.detail.strip_prefix("ttl: ").unwrap_or(&problem.detail));
-    query::ttl_ms("ttl", text).map(Some).map_err(wrong)
+/// The problem of an error. A failed condition gets `detail`, because the user has never sent one.
+pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
+    let is_conflict = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
+    let problem = Problem::from(error);
+    if is_conflict { Problem { detail: detail.to_owned(), ..problem } } else { problem }
+}
+
+/// A time to live as it was typed; none if the field is empty.
+pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
+    (!text.is_empty()).then(|| query::ttl_ms("ttl", text)).transpose()
 }
 
 /// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands around it, or is no

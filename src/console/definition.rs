@@ -6,9 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use crate::form;
 use crate::form::Form;
-use ringfort_proto::control::rejection::Reason;
-use ringfort_runtime::error::NodeError;
+use ringfort_http::problem::Problem;
 
 /// The fields of a definition that its form has. A secret is none of them, so it never goes back to the browser.
 pub struct Names {
@@ -28,7 +28,7 @@ impl Fields {
 
 impl Names {
     fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
-        Fields(self.texts.iter().chain(self.numbers).chain(&["name"]).map(|field| (*field, text(field))).collect())
+        Fields(self.texts.iter().chain(self.numbers).map(|field| (*field, text(field))).collect())
     }
 
     pub fn stored(&self, document: &impl Serialize) -> Fields {
@@ -40,18 +40,14 @@ impl Names {
         })
     }
 
-    pub fn typed(&self, form: &Form) -> Fields {
-        self.fields(|field| form.text(field).to_owned())
-    }
-
     /// Empty fields are left out.
-    pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, NodeError> {
+    pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, Problem> {
         self.edited(form, &Fields::default())
     }
 
     /// Like [`Self::document`], but an untouched field keeps its stored text. The name of a sheet or a column may end in
     /// a space, or contain a line end, which an input drops.
-    pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, NodeError> {
+    pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, Problem> {
         let fields = self.fields(|field| {
             let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");
             if is_untouched { stored.get(field) } else { form.text(field).trim() }.to_owned()
@@ -60,14 +56,9 @@ impl Names {
         let mut json = Map::new();
         let is_given = |field: &&&str| !fields.get(field).is_empty();
         json.extend(self.texts.iter().filter(is_given).map(|field| ((*field).to_owned(), fields.get(field).into())));
-        for field in self.numbers.iter().filter(is_given) {
-            let number: u32 = fields
-                .get(field)
-                .parse()
-                .map_err(|_text| Reason::Invalid.because(format!("{field}: must be a whole number")))?;
-            json.insert((*field).to_owned(), number.into());
+        for field in self.numbers {
+            json.extend(form.number::<u32>(field)?.map(|number| ((*field).to_owned(), number.into())));
         }
-        Ok(serde_json::from_value(Value::Object(json))
-            .map_err(|error| Reason::Invalid.because(format!("form: {error}")))?)
+        serde_json::from_value(Value::Object(json)).map_err(|error| form::invalid("form", error))
     }
 }

@@ -102,7 +102,7 @@ impl DevicesPage {
 
 impl DeviceTable<'_> {
     fn link(&self, device: &DeviceRow) -> Option<String> {
-        let fleet = device.fleet.as_ref().filter(|_| self.page.caller.may(Need::Admin))?;
+        let fleet = device.fleet.as_ref().filter(|_| self.page.caller.may(Need::ReadData))?;
         Some(format!("/fleets/{fleet}/device?id={}", data::escape(device.id.as_bytes())))
     }
 }

@@ -1,13 +1,12 @@
 //! `/documents` and `/routes`: past, present and staged versions on one line, with a diff and an editor.
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
 
-use crate::data::upload::without_flags;
 use crate::documents::rules::{RuleForm, Rules};
-use crate::form::Form;
+use crate::form::{Form, stale};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
 use ringfort_base::sort;
@@ -32,13 +31,14 @@ pub const ONE: &str = "/documents/{name}";
 pub const ROUTES: &str = "/routes";
 
 /// A browser sends a byte as up to three.
-const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
+pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
 const VERSIONS_SHOWN: usize = 12;
 const DIFF_LINES_SHOWN: usize = 400;
 const FIRST_TABLE: &str = "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
 
 const DONE: &[(&str, &str)] = &[
     ("saved", "The version is saved."),
+    ("replaced", "The version is saved, and the one that it replaces is cancelled."),
     ("same", "This version has that text already. Nothing was changed."),
     ("cancelled", "The version is cancelled."),
     ("removed", "The document is removed. Its history stays."),
@@ -52,7 +52,6 @@ struct Editor {
     from: String,
     /// Browsers send every line end as CR LF, so the form remembers which kind the text had.
     has_crlf: bool,
-    wrong: String,
 }
 
 #[derive(Template)]
@@ -101,8 +100,8 @@ impl Editor {
         let has_crlf = form.text("lines") == "crlf";
         let text = form.text("text");
         let text = if has_crlf { text.to_owned() } else { text.replace("\r\n", "\n") };
-        let [content_type, from] = ["content_type", "from"].map(|field| form.text(field).trim().to_owned());
-        Self { name: name.to_owned(), text, content_type, from, has_crlf, wrong: String::new() }
+        let content_type = form.text("content_type").trim().to_owned();
+        Self { name: name.to_owned(), text, content_type, from: String::new(), has_crlf }
     }
 
     /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep mixed line ends.
@@ -120,40 +119,37 @@ impl Editor {
         Ok(())
     }
 
-    /// Returns the address of the saved version.
-    async fn save(&self, node: &Node, visit: &Visit, based_on: Option<u64>) -> Result<String, NodeError> {
-        let from_ms = form::period("Holds from", &self.from)?.map(|from| from.first_ms);
-        let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false)?;
-        let (number, is_new) =
-            node.documents.put(&visit.caller, &self.name, Some(content), Terms { from_ms, based_on }).await?;
-        Ok(format!("{}?v={number}&done={}", url_of(&self.name), if is_new { "saved" } else { "same" }))
-    }
-
-    fn refused(self, problem: &Problem) -> Self {
-        Self { wrong: show::sentence(&without_flags(&problem.detail)), ..self }
+    /// Returns the version's number, and whether it is new.
+    async fn save(&self, node: &Node, visit: &Visit, terms: Terms) -> Result<(u64, bool), Problem> {
+        let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
+        let content = content.map_err(|error| Problem::from(error).in_field("text"))?;
+        Ok(node.documents.put(&visit.caller, &self.name, Some(content), terms).await?)
     }
 }
 
-fn draw_list(node: &Node, visit: &Visit, status: StatusCode, editor: Editor) -> Answer {
-    let mut documents = node.documents.views();
-    documents.retain(|document| document.name != routes::NAME);
-    page::render_as(status, &List { page: Page::new(node, visit, Section::Data, "Documents"), documents, editor })
+fn terms(form: &Form, based_on: Option<u64>) -> Result<Terms, Problem> {
+    Ok(Terms { from_ms: form.period("from")?.map(|from| from.first_ms), based_on })
+}
+
+fn see_version(name: &str, (number, is_new): (u64, bool)) -> Response {
+    page::see_other(&format!("{}?v={number}&done={}", url_of(name), if is_new { "saved" } else { "same" }))
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
-    std::future::ready(draw_list(&node, &visit, StatusCode::OK, Editor::default())).await
+    let mut documents = node.documents.views();
+    documents.retain(|document| document.name != routes::NAME);
+
+    let page = Page::new(&node, &visit, Section::Data, "Documents");
+    std::future::ready(page::render(&List { page, documents, editor: Editor::default() })).await
 }
 
-pub async fn make(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let editor = Editor::of(&form, form.text("name").trim());
-    match editor.save(&node, &visit, Some(0)).await.map_err(Problem::from) {
-        Ok(url) => Ok(page::see_other(&url)),
+pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let name = form.text("name").trim();
+    match Editor::of(&form, name).save(&node, &visit, terms(&form, Some(0))?).await {
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
-            let wrong = "There is a document of this name already. Open it to add a version.".to_owned();
-            draw_list(&node, &visit, problem.status, Editor { wrong, ..editor })
+            Err(form::name_is_taken("document", name).into())
         }
-        Err(problem) => draw_list(&node, &visit, problem.status, editor.refused(&problem)),
+        saved => Ok(see_version(name, saved?)),
     }
 }
 
@@ -194,6 +190,11 @@ impl One {
     /// The form of one rule changes the table in force, so it stands beside no other version.
     fn has_rule_form(&self) -> bool {
         self.may_change && self.chosen.as_ref().is_none_or(|chosen| chosen.state == "current")
+    }
+
+    /// The first staged version that saving the editor does not replace.
+    fn other_staged(&self) -> Option<&VersionView> {
+        self.staged.iter().find(|staged| self.chosen.as_ref() != Some(staged))
     }
 
     /// Saving a past or cancelled version puts its text in force, so the page calls that a restore.
@@ -271,7 +272,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
     query.text("find")?.unwrap_or_default().trim().clone_into(&mut one.rules.find);
     if let Some(path) = query.text("rule")? {
-        one.rules.choose(path);
+        one.rules.choose(path)?;
     }
     page::render(&one)
 }
@@ -294,9 +295,8 @@ async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
 }
 
 /// `POST /documents/{name}` and `POST /routes`.
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name_of(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let based_on = form.text("based_on").parse().ok();
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;
@@ -311,35 +311,45 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     }
 
     let mut editor = Editor::of(&form, &name);
-    if let Ok(shown) = form.text("shown").parse() {
+    let shown = form.number("shown")?;
+    if let Some(shown) = shown {
         editor.restore_line_ends(&node, &visit, shown).await?;
     }
-    match editor.save(&node, &visit, based_on).await.map_err(Problem::from) {
-        Ok(url) => Ok(page::see_other(&url)),
-        // The text stays, beside the version that is in force now.
-        Err(problem) => {
-            let one = One::of(&node, &visit, &name, None).await?;
-            page::render_refused(&problem, &One { editor: editor.refused(&problem), is_text: true, ..one })
+
+    let replaced = form.number::<u64>("replaces")?.filter(|_| !form.has("keep"));
+    if let Some(replaced) = replaced {
+        let staged = node.documents.view(&visit.caller, &name).await?.staged;
+        if staged.iter().all(|it| it.version != replaced) {
+            let others: Vec<_> = staged.iter().map(|it| it.version.to_string()).collect();
+            let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
+            let detail = format!(
+                "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
+                 nothing was saved; saving again adds a version beside those that are staged now: {others}"
+            );
+            return Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).into());
         }
     }
+
+    // The new version comes first, so that a refusal of it changes nothing.
+    let (number, is_new) = editor.save(&node, &visit, terms(&form, based_on)?).await?;
+    let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
+        return Ok(see_version(&name, (number, is_new)));
+    };
+    node.documents.cancel(&visit.caller, &name, replaced).await.map_err(|error| {
+        let detail = format!("version {number} is saved, but version {replaced} is not cancelled: {error}");
+        Problem { detail, ..error.into() }
+    })?;
+    Ok(page::see_other(&format!("{}?v={number}&done=replaced", url_of(&name))))
 }
 
 /// Saves the table in force with one rule added, changed or removed.
 async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
     let rule = RuleForm::of(form);
-    let saved = async {
-        let current = node.documents.current_table().await?;
-        let (version, table) = current.map(|(version, table)| (version, Table::clone(&table))).unwrap_or_default();
-        let text = if form.text("rule") == "remove" { rule.remove_from(table) } else { rule.put_into(table) }?;
-        let editor = Editor { name: routes::NAME.to_owned(), text, ..Editor::default() };
-        editor.save(node, visit, Some(version)).await
-    };
-    match saved.await.map_err(Problem::from) {
-        Ok(url) => Ok(page::see_other(&url)),
-        Err(problem) => {
-            let mut one = One::of(node, visit, routes::NAME, None).await?;
-            one.rules.form = RuleForm { wrong: show::sentence(&without_flags(&problem.detail)), ..rule };
-            page::render_refused(&problem, &one)
-        }
-    }
+    let current = node.documents.current_table().await?;
+    let (version, table) = current.map(|(version, table)| (version, Table::clone(&table))).unwrap_or_default();
+    let text = if form.text("rule") == "remove" { rule.remove_from(table) } else { rule.put_into(table) }?;
+
+    let editor = Editor { name: routes::NAME.to_owned(), text, ..Editor::default() };
+    let saved = editor.save(node, visit, Terms { from_ms: None, based_on: Some(version) }).await?;
+    Ok(see_version(routes::NAME, saved))
 }

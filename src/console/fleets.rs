@@ -1,11 +1,11 @@
 //! `/fleets`: all fleets, and one fleet with its devices and its blocked ids.
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 
 use crate::fleets::devices::{Choice, Devices, Place};
+use crate::form;
 use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -17,7 +17,6 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::rights;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_runtime::error::NodeError;
 
 const FLEET_PARAM: Param = Param::from_pattern(ONE);
@@ -29,8 +28,6 @@ pub const LIST: &str = "/fleets";
 pub const ONE: &str = "/fleets/{name}";
 pub const DEVICE: &str = "/fleets/{name}/device";
 pub const REMOVE: &str = "/fleets/{name}/remove";
-/// The longest keys and patterns, with every byte escaped.
-const FORM_BYTES_MAX: usize = 32 * 1024;
 const DEVICES_SHOWN: usize = 10;
 const BLOCKED_SHOWN: usize = 100;
 const DONE: &[(&str, &str)] = &[
@@ -51,14 +48,11 @@ struct Fleets {
     /// A page of its blocked ids, and whether more follow.
     blocked: (Vec<String>, bool),
     choice: Choice,
-    /// None beside a refused form, and without presence. An error leaves the rest of the page usable.
+    /// None without presence. An error leaves the rest of the page usable.
     devices: Option<Result<Devices, NodeError>>,
     /// The first of its devices.
     contacts: Option<DeviceList>,
-    /// What was typed, and refused.
-    typed: Option<Form>,
     done: &'static str,
-    wrong: String,
 }
 
 impl Fleets {
@@ -81,30 +75,24 @@ impl Fleets {
             choice: Choice::default(),
             devices: None,
             contacts: None,
-            typed: None,
             done: "",
-            wrong: String::new(),
         })
     }
 
     fn value(&self, field: &str) -> String {
-        match (&self.typed, &self.fleet, field) {
-            // A private key that was pasted by mistake does not go back to the browser.
-            (Some(form), ..) => {
-                Some(form.text(field)).filter(|text| !text.contains("PRIVATE KEY")).unwrap_or_default().to_owned()
-            }
-            (None, Some(fleet), "keys") => fleet.keys.concat(),
-            (None, Some(fleet), "read") => fleet.read.join("\n"),
-            (None, Some(fleet), "write") => fleet.write.join("\n"),
-            (None, Some(fleet), "rate") => fleet.rate.to_string(),
-            (None, Some(fleet), "volume") => size::limit_in_words(fleet.volume),
-            (None, ..) => String::new(),
+        match (&self.fleet, field) {
+            (Some(fleet), "keys") => fleet.keys.concat(),
+            (Some(fleet), "read") => fleet.read.join("\n"),
+            (Some(fleet), "write") => fleet.write.join("\n"),
+            (Some(fleet), "rate") => fleet.rate.to_string(),
+            (Some(fleet), "volume") => size::limit_in_words(fleet.volume),
+            _ => String::new(),
         }
     }
 
     /// The definition that the form asks for. Untouched fields keep their stored values, because the form rounds the
     /// volume and trims the patterns.
-    fn edited(&self, form: &Form) -> Result<Document, NodeError> {
+    fn edited(&self, form: &Form) -> Result<Document, Problem> {
         let mut document = document(form)?;
         let Some(fleet) = &self.fleet else { return Ok(document) };
         let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
@@ -120,12 +108,6 @@ impl Fleets {
         }
         Ok(document)
     }
-
-    /// Shows the form again with what was typed.
-    fn refuse(self, form: Form, error: NodeError) -> Answer {
-        let problem = Problem::from(error);
-        page::render_refused(&problem, &Self { typed: Some(form), wrong: show::sentence(&problem.detail), ..self })
-    }
 }
 
 /// The page of the bucket or document that a pattern opens.
@@ -136,15 +118,13 @@ fn pattern_url(pattern: &str) -> String {
     }
 }
 
-fn document(form: &Form) -> Result<Document, NodeError> {
+fn document(form: &Form) -> Result<Document, Problem> {
     let lines = |field: &str| {
         form.text(field).lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
     };
-    let rate = Some(form.text("rate").trim()).filter(|rate| !rate.is_empty()).map(str::parse).transpose();
-    let rate = rate.map_err(|_text| Reason::Invalid.because("rate: must be a whole number"))?;
-    let volume =
-        Some(form.text("volume").trim()).filter(|volume| !volume.is_empty()).map(size::parse_limit).transpose();
-    let volume = volume.map_err(|why| Reason::Invalid.because(format!("volume: {why}")))?;
+    let rate = form.number("rate")?;
+    let volume = form.given("volume").map(size::parse_limit).transpose();
+    let volume = volume.map_err(|why| form::invalid("volume", format!("volume: {why}")))?;
     Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate, volume })
 }
 
@@ -168,48 +148,34 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Fleets { done: page::done_of(&query, DONE)?, choice, devices, contacts, ..shown })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let name = form.text("name").trim().to_owned();
-    let made = async {
-        if node.fleets.view(&name).await.is_ok() {
-            return Err(Reason::Conflict.because(format!("there is a fleet `{name}` already")).into());
-        }
-        node.fleets.put(&visit.caller, &name, &document(&form)?).await
-    };
-    match made.await {
-        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
-        Err(error) => Fleets::of(&node, &visit, None, "").await?.refuse(form, error),
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let name = form.text("name").trim();
+    if node.fleets.view(name).await.is_ok() {
+        return Err(form::name_is_taken("fleet", name).into());
     }
+
+    node.fleets.put(&visit.caller, name, &document(&form)?).await?;
+    Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let before = Fleets::of(&node, &visit, Some(&name), "").await?;
-    let changed = async { node.fleets.put(&visit.caller, &name, &before.edited(&form)?).await };
-    match changed.await {
-        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
-        Err(error) => before.refuse(form, error),
-    }
+    let edited = Fleets::of(&node, &visit, Some(&name), "").await?.edited(&form)?;
+
+    node.fleets.put(&visit.caller, &name, &edited).await?;
+    Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    if form.text("confirm").trim() != name {
-        return Err(
-            Problem::unprocessable("not_confirmed", "type the fleet's name to remove it; nothing was changed").into()
-        );
-    }
+    form.confirm("confirm", "fleet", &name)?;
     node.fleets.remove(&visit.caller, &name).await?;
     Ok(page::see_other(&format!("{LIST}?done=remove")))
 }
 
 /// `POST /fleets/{name}/device`: blocks it, or lets it in again.
-pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let id = form.text("id");
     let done = if form.text("do") == "unblock" { "unblock" } else { "block" };
     node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;

@@ -1,43 +1,109 @@
-//! What a browser's form sends: `application/x-www-form-urlencoded` within limits, each field decoded once.
+//! The fields that a browser submits, each decoded once. A handler takes them as its argument [`Form`].
+
+use std::sync::Arc;
 
 use axum::body::Body;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 
+use crate::page::Refused;
+use crate::settings::shared;
+use crate::upload::Upload;
+use crate::{app, data, dispatch, documents};
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::typed_time::{FORMS, Period};
-use ringfort_runtime::error::NodeError;
+
+pub(crate) mod controls;
+pub(crate) mod refill;
+pub(crate) mod results;
+pub(crate) mod stale;
 
 /// The media type of a form without files.
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// Bytes of a form of a few short fields: names, passwords, scopes, a path back, each escaped.
-pub const SMALL_BYTES_MAX: usize = 8 * 1024;
+/// The code of [`name_is_taken`].
+const TAKEN: &str = "taken";
+
+/// The size limit of the rescue console's forms.
+const RESCUE_BYTES_MAX: usize = 8 * 1024;
+/// The size limit of other forms: the longest URL, invite or list of keys, with every byte escaped.
+const BYTES_MAX: usize = 64 * 1024;
+/// The routes whose forms carry stored data, with their own size limits.
+const LARGE_FORMS: [(&str, usize); 9] = [
+    (data::KEY, data::edit::FORM_BYTES_MAX),
+    (data::NEW_KEY, data::edit::FORM_BYTES_MAX),
+    (data::selection::PATH, data::selection::FORM_BYTES_MAX),
+    (data::queue::PUT, data::queue::FORM_BYTES_MAX),
+    (documents::LIST, documents::FORM_BYTES_MAX),
+    (documents::ONE, documents::FORM_BYTES_MAX),
+    (documents::ROUTES, documents::FORM_BYTES_MAX),
+    (shared::CHANGE, shared::FORM_BYTES_MAX),
+    (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
+];
 
 /// Fields of a form: the largest of ours has forty members of an object with three each. Each costs memory beyond its bytes.
 const FIELDS_MAX: usize = 160;
 
 /// The fields of a form, in its order.
-#[derive(Debug, Default)]
-pub struct Form(Vec<(String, String)>);
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Form(Arc<[(String, String)]>);
 
-impl Form {
-    /// Reads a form whose body has at most `bytes_max` bytes (an escaped byte counts as three).
-    ///
-    /// # Errors
-    /// 413, 415, 400 for a bad escape or text that is not UTF-8, and those of [`body::whole`].
-    pub async fn read(node: &Node, headers: &HeaderMap, body: Body, bytes_max: usize) -> Result<Self, Problem> {
-        check_media_type(headers)?;
-        let whole = body::whole(node, headers, body, bytes_max).await?;
-        Self::of_bytes(&whole.bytes)
+/// What [`receive`] leaves in the request. An unreadable body refuses only a handler that takes a form.
+#[derive(Clone)]
+struct Received(Result<Form, Problem>);
+
+/// Reads the fields of a `POST` for its handler, and returns them too. The file of an upload is not read yet.
+pub(crate) async fn receive(node: &Node, parts: &mut Parts, body: Body) -> Form {
+    let received = read(node, parts, body).await;
+    parts.extensions.insert(Received(received.clone()));
+    received.unwrap_or_default()
+}
+
+async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Problem> {
+    let route = dispatch::route_of("POST", parts.uri.path());
+    let is_public = route.is_none_or(|route| route.need == Need::Nothing);
+
+    if !is_public && Upload::is_announced(&parts.headers) {
+        let takes_file = route.is_some_and(|route| route.takes_file);
+        let stall_timeout = if takes_file { UPLOAD_STALL_TIMEOUT } else { IMPORT_STALL_TIMEOUT };
+        let mut upload = Upload::begin(&parts.headers, body::stream(body, stall_timeout))?;
+        let fields = upload.fields().await?;
+        upload.leave_in(parts);
+        return Ok(fields);
     }
 
-    /// The same of a small form where there is no node that counts what is on its way.
+    check_media_type(&parts.headers)?;
+    let large = LARGE_FORMS.iter().find(|(path, _)| route.is_some_and(|route| route.path == *path));
+    let bytes_max = large.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
+    Form::of_bytes(&body::whole(node, &parts.headers, body, bytes_max).await?.bytes)
+}
+
+impl FromRequestParts<Node> for Form {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
+        let Received(form) = parts.extensions.get().cloned().ok_or_else(not_a_form)?;
+        std::future::ready(Ok(form?)).await
+    }
+}
+
+impl FromIterator<(String, String)> for Form {
+    fn from_iter<I: IntoIterator<Item = (String, String)>>(fields: I) -> Self {
+        Self(fields.into_iter().collect())
+    }
+}
+
+impl Form {
+    /// Reads a form of the rescue console, where no node accounts for the memory.
     pub async fn read_small(headers: &HeaderMap, body: Body) -> Result<Self, Problem> {
         check_media_type(headers)?;
-        let bytes = body::small(body, SMALL_BYTES_MAX).await?;
+        let bytes = body::small(body, RESCUE_BYTES_MAX).await?;
         Self::of_bytes(&bytes)
     }
 
@@ -57,7 +123,7 @@ impl Form {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             Ok((decode(name)?, decode(value)?))
         });
-        Ok(Self(fields.collect::<Result<_, Problem>>()?))
+        fields.collect()
     }
 
     /// A field's text, empty where it is missing; the first one where it is repeated.
@@ -66,26 +132,68 @@ impl Form {
         self.0.iter().find(|(field, _)| field == name).map_or("", |(_, value)| value)
     }
 
+    /// A field's text without outer spaces, unless that is empty.
+    #[must_use]
+    pub fn given(&self, name: &str) -> Option<&str> {
+        Some(self.text(name).trim()).filter(|text| !text.is_empty())
+    }
+
+    #[must_use]
+    pub fn has(&self, name: &str) -> bool {
+        self.names().any(|field| field == name)
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+
+    /// A field's whole number; none if it is empty.
+    pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
+        let invalid = |_| invalid(name, format!("{name}: must be a whole number"));
+        self.given(name).map(str::parse).transpose().map_err(invalid)
+    }
+
+    /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
+    pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
+        let Some(text) = self.given(name) else { return Ok(None) };
+        let invalid = || invalid(name, format!("`{}` is no time; write {FORMS}", text.escape_debug()));
+        Period::parse(text).map(Some).ok_or_else(invalid)
+    }
+
+    /// Fails unless the field holds the name of what is about to be removed. One click is made by accident.
+    pub fn confirm(&self, field: &str, what: &str, name: &str) -> Result<(), Problem> {
+        if self.text(field).trim() == name {
+            return Ok(());
+        }
+        let detail = format!("type the {what}'s name, `{name}`, to confirm; nothing was changed");
+        Err(Problem::unprocessable("not_confirmed", detail).in_field(field))
+    }
+
     /// All values of a repeated field, such as check boxes.
     pub fn all<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
         self.0.iter().filter(move |(field, _)| field == name).map(|(_, value)| value.as_str())
     }
 }
 
+/// The refusal of a field's value.
+pub fn invalid(field: &str, why: impl std::fmt::Display) -> Problem {
+    Problem::unprocessable("out_of_range", format!("{why}; nothing was changed")).in_field(field)
+}
+
+/// The refusal of a form that creates something, because an existing one would be replaced.
+pub fn name_is_taken(what: &str, name: &str) -> Problem {
+    let detail = format!("there is a {what} `{name}` already; nothing was changed");
+    Problem::new(StatusCode::CONFLICT, TAKEN, detail).in_field("name")
+}
+
 /// Whether a text area came back as it was shown. A browser sends each kind of line end as CR LF.
 #[must_use]
 pub fn is_same_text(sent: &str, shown: &str) -> bool {
-    let with_lf = |text: &str| text.replace("\r\n", "\n").replace('\r', "\n");
     with_lf(sent) == with_lf(shown)
 }
 
-/// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
-pub fn period(label: &str, text: &str) -> Result<Option<Period>, NodeError> {
-    if text.trim().is_empty() {
-        return Ok(None);
-    }
-    let wrong = || Reason::Invalid.because(format!("{label}: `{}` is no time; write {FORMS}", text.escape_debug()));
-    Ok(Some(Period::parse(text).ok_or_else(wrong)?))
+fn with_lf(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
@@ -93,8 +201,12 @@ fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
     if media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(MEDIA_TYPE) {
         return Ok(());
     }
+    Err(not_a_form())
+}
+
+fn not_a_form() -> Problem {
     let detail = format!("a form is sent as {MEDIA_TYPE}; nothing was changed");
-    Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_form", detail))
+    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_form", detail)
 }
 
 fn decode(text: &str) -> Result<String, Problem> {

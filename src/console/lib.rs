@@ -7,8 +7,8 @@ use axum::{Extension, Router, middleware};
 
 use crate::data::imports::Imports;
 use crate::inside::{convergence, runtime, timeline};
-use crate::live::Drawn;
 use crate::members::one;
+use crate::respond::Responder;
 use crate::settings::{
     audit, backups, certificates, invites, labels, password, running, shared, tokens, updates, users,
 };
@@ -17,6 +17,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
 pub mod activity;
+mod advice;
 pub mod alarms;
 mod app;
 pub mod asset;
@@ -27,9 +28,11 @@ mod curves;
 pub mod data;
 mod definition;
 mod devices;
+mod dispatch;
 pub mod documents;
 mod fleets;
 pub mod form;
+mod html;
 pub mod inside;
 pub mod live;
 pub mod login;
@@ -46,6 +49,7 @@ mod parts;
 pub mod presence;
 mod queues;
 pub mod rescue;
+mod respond;
 pub mod ring;
 pub mod settings;
 pub mod show;
@@ -86,6 +90,7 @@ fn routes() -> Vec<Route> {
         Route::get(data::BUCKET, Need::ReadData, "A bucket's keys by prefix, page by page", data::keys::show),
         Route::get("/data/{bucket}/changes", Need::ReadData, "Live updates for a key list", data::keys::changes),
         Route::get(data::ABOUT, Need::ReadData, "A bucket's definition, import and export", data::about::show),
+        Route::get(data::export::PATH, Need::ReadData, "Download a bucket", data::export::download),
         Route::post(data::ABOUT, Need::Data, "Change a bucket", data::about::change),
         Route::get(data::IMPORT_NEW, Need::Data, "Import form", data::upload::ask),
         Route::post(data::IMPORT, Need::Data, "Import a file", data::upload::import),
@@ -191,7 +196,7 @@ fn routes() -> Vec<Route> {
         Route::get(fleets::ONE, Need::Admin, "One fleet and its blocked devices", fleets::show),
         Route::post(fleets::ONE, Need::Admin, "Change a fleet", fleets::change),
         Route::post(fleets::REMOVE, Need::Admin, "Remove a fleet", fleets::remove),
-        Route::get(fleets::DEVICE, Need::Admin, "One device", fleets::device::show),
+        Route::get(fleets::DEVICE, Need::ReadData, "One device", fleets::device::show),
         Route::post(fleets::DEVICE, Need::Admin, "Block a device, or unblock it", fleets::block),
         Route::get(app::PAGE, Need::Observe, "The app", app::show),
         Route::get(app::LOG, Need::Data, "The app's log", app::log::show),
@@ -218,6 +223,7 @@ fn routes() -> Vec<Route> {
         Route::post(shared::CHANGE, Need::Admin, "Save a group of settings, and test it", shared::change),
         Route::get("/settings/configuration", Need::Observe, "Configuration and its origin", running::configuration),
         Route::get("/settings/backups", Need::Admin, "Backups and the restore form", backups::show),
+        Route::get(backups::DOWNLOAD, Need::Admin, "Download a backup", backups::download),
         Route::get(backups::PROGRESS, Need::Admin, "Backups and restores in progress", backups::progress),
         Route::post("/settings/backups/restore", Need::Admin, "Restore a backup", backups::restore),
         Route::post("/settings/backups/promote", Need::Admin, "Let a restored copy replace the site", backups::promote),
@@ -243,7 +249,10 @@ pub fn route_set() -> RouteSet {
 }
 
 fn layers(node: &Node, router: Router<Node>) -> Router<Node> {
-    let router = router.layer(Extension(Arc::<Drawn>::default())).layer(Extension(Arc::<Imports>::default()));
-    let router = router.layer(middleware::from_fn_with_state(node.clone(), page::wrap_response));
+    let imports = Arc::<Imports>::default();
+    let responder = Arc::new(Responder::new(node, Arc::clone(&imports)));
+
+    let router = router.layer(Extension(imports));
+    let router = router.layer(middleware::from_fn_with_state(responder, respond::middleware));
     router.layer(middleware::from_fn(under_path::add_prefix))
 }

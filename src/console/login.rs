@@ -37,38 +37,43 @@ struct SignedOn<'n> {
 #[template(path = "sign_in.html")]
 struct SignIn {
     page: Page,
-    name: String,
+    /// What the visitor signs in to: the app, or this machine.
+    destination: String,
     next: String,
     has_provider: bool,
-    wrong: String,
+    /// Why a single sign-on has failed.
+    failure: Option<String>,
+}
+
+impl SignIn {
+    fn new(node: &Node, visit: &Visit, next: &str) -> Self {
+        let app = node.app.package().filter(|app| next.starts_with(TO_APP) && app.manifest.web.is_some());
+        Self {
+            page: Page::new(node, visit, Section::Outside, "Sign in"),
+            destination: app.map_or_else(|| node.cluster.who.name.clone(), |app| app.manifest.name.clone()),
+            next: next.to_owned(),
+            has_provider: node.sign_on.is_set_up(),
+            failure: None,
+        }
+    }
 }
 
 #[derive(Template)]
 #[template(path = "claim.html")]
 struct Claim {
     page: Page,
-    code: String,
-    name: String,
-    wrong: String,
 }
 
 pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["next"])?;
-    let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
+    let next = page::local_path(query.text("next")?.unwrap_or("/"));
     let answer = if visit.partial {
         // A fragment was asked for after the session ended: the whole page has to go.
         Ok(whole_page(&headers))
     } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
         Ok(page::see_other("/claim"))
     } else {
-        let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-        page::render(&SignIn {
-            page,
-            name: String::new(),
-            next,
-            has_provider: node.sign_on.is_set_up(),
-            wrong: String::new(),
-        })
+        page::render(&SignIn::new(&node, &visit, next))
     };
     std::future::ready(answer).await
 }
@@ -82,28 +87,18 @@ fn whole_page(headers: &HeaderMap) -> Response {
     [(HeaderName::from_static("hx-redirect"), to)].into_response()
 }
 
-pub async fn sign_in(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let name = form.text("name");
-    let next = page::local_path(form.text("next"));
+pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let password = Redacted::new(form.text("password").to_owned());
-    match node.access.sign_in(name, password, visit.caller.from).await {
-        Ok(session) => Ok(signed_in(&node, &visit, &session, next)),
-        Err(error) => ask_again(&node, &visit, error, name, next),
-    }
+    let session = node.access.sign_in(form.text("name"), password, visit.caller.from).await.map_err(Problem::from)?;
+    Ok(signed_in(&node, &visit, &session, page::local_path(form.text("next"))))
 }
 
-fn ask_again(node: &Node, visit: &Visit, error: SignInError, name: &str, next: &str) -> Answer {
+/// The sign-in page after a failed single sign-on.
+fn offer_again(node: &Node, visit: &Visit, error: SignInError, next: &str) -> Answer {
     let problem = Problem::from(error);
-    let form = SignIn {
-        page: Page::new(node, visit, Section::Outside, "Sign in"),
-        name: name.to_owned(),
-        next: next.to_owned(),
-        has_provider: node.sign_on.is_set_up(),
-        wrong: show::sentence(&problem.detail),
-    };
-    page::render_refused(&problem, &form)
+    let visit = Visit { here: "/sign-in".to_owned(), ..visit.clone() };
+    let failure = Some(show::sentence(&problem.detail));
+    page::render_refused(&problem, &SignIn { failure, ..SignIn::new(node, &visit, next) })
 }
 
 #[derive(Template)]
@@ -156,32 +151,16 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
 pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
     let answer = if node.access.is_unclaimed() {
         let page = Page::new(&node, &visit, Section::Outside, "Welcome");
-        page::render(&Claim { page, code: String::new(), name: String::new(), wrong: String::new() })
+        page::render(&Claim { page })
     } else {
         Ok(page::see_other("/sign-in"))
     };
     std::future::ready(answer).await
 }
 
-pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let code = form.text("code");
-    let name = form.text("name");
-    let claimed = match repeated(&form) {
-        Ok(password) => node.access.claim(code, name, password, visit.caller.from).await.map_err(Problem::from),
-        Err(problem) => Err(problem),
-    };
-    match claimed {
-        Ok(session) => Ok(signed_in(&node, &visit, &session, "/")),
-        Err(problem) => {
-            let page = Page::new(&node, &visit, Section::Outside, "Welcome");
-            let code = code.to_owned();
-            let name = name.to_owned();
-            let claim = Claim { page, code, name, wrong: show::sentence(&problem.detail) };
-            page::render_refused(&problem, &claim)
-        }
-    }
+pub async fn claim(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let claimed = node.access.claim(form.text("code"), form.text("name"), repeated(&form)?, visit.caller.from).await;
+    Ok(signed_in(&node, &visit, &claimed.map_err(Problem::from)?, "/"))
 }
 
 /// A new password, typed twice because nobody sees it.
@@ -189,7 +168,7 @@ pub fn repeated(form: &Form) -> Result<Redacted<String>, Problem> {
     if form.text("password") == form.text("again") {
         return Ok(Redacted::new(form.text("password").to_owned()));
     }
-    Err(Problem::unprocessable("out_of_range", "password: the two are not the same; nothing was changed"))
+    Err(form::invalid("again", "password: the two are not the same"))
 }
 
 /// After a session has begun: its cookie, and the way to `next`.

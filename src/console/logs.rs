@@ -7,9 +7,10 @@ use std::ops::RangeInclusive;
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
+use crate::members;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
@@ -20,6 +21,7 @@ use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
+use ringfort_observe::logline::filter::SearchError;
 use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::search::Level;
 
@@ -56,13 +58,6 @@ struct LogsTemplate {
     view: View,
 }
 
-/// The part of the page that live updates replace.
-#[derive(Template)]
-#[template(path = "logs.html", block = "live")]
-pub struct LiveFragment {
-    view: View,
-}
-
 #[derive(Default)]
 struct View {
     given: FilterForm,
@@ -76,9 +71,8 @@ struct View {
     earlier: String,
     /// Whether these are the newest lines.
     is_newest: bool,
-    /// The error to display, or empty on success.
-    refused: String,
     damaged: u64,
+    departed: Option<String>,
 }
 
 /// The submitted filter values, in the order of `FILTERS`.
@@ -108,7 +102,7 @@ impl FilterForm {
     }
 
     fn has_advanced_filters(&self) -> bool {
-        ["regex", "target", "repeats"].into_iter().any(|name| !self.get(name).is_empty())
+        ["since", "until", "regex", "target", "repeats"].into_iter().any(|name| !self.get(name).is_empty())
     }
 
     fn repeats(&self) -> Result<Repeats, Problem> {
@@ -128,6 +122,13 @@ impl FilterForm {
                 _ => {}
             }
         }
+        filters
+    }
+
+    fn with_node(&self, node: NodeId) -> Self {
+        let mut filters = self.clone();
+        let [first, ..] = &mut filters.0;
+        *first = node.to_string();
         filters
     }
 
@@ -197,17 +198,11 @@ async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let view = View { given, nodes, is_newest, ..View::default() };
 
-    // Show an invalid filter as a message on the log page, so that the user can correct it.
-    let mut asked = match logs::read(node, query) {
-        Ok(asked) => asked,
-        Err(problem) => return Ok(View { refused: text::one_line(&problem.detail), ..view }),
-    };
+    let mut asked = logs::read(node, query)?;
+    let departed = members::departed_note(node, "logs").filter(|_| asked.node.is_none());
     let machine_count = if asked.node.is_some() { 1 } else { view.nodes.len().max(1) };
     asked.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
-    let mut page = match node.log_search.page(&asked).await {
-        Ok(page) => page,
-        Err(error) => return Ok(View { refused: text::one_line(&error.to_string()), ..view }),
-    };
+    let mut page = search(node, &asked).await?;
 
     rows::remove_copies(&mut page.lines);
     let histogram = covered_period(&asked, &page).map(|period| Histogram::new(&page.lines, period, &view.given));
@@ -216,7 +211,17 @@ async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
     let link = |cursor: String| format!("{LOGS}?{}&before={cursor}", view.given.query()).replace("?&", "?");
     let uncounted = page.next.map(link).unwrap_or_default();
     let earlier = cursor.map_or_else(|| uncounted.clone(), |cursor| link(cursor.to_string()));
-    Ok(View { groups, histogram, uncounted, earlier, silent: page.silent, damaged: page.damaged, ..view })
+    Ok(View { groups, histogram, uncounted, earlier, silent: page.silent, damaged: page.damaged, departed, ..view })
+}
+
+async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
+    node.log_search.page(query).await.map_err(|error| {
+        let field = match &error {
+            SearchError::TooLong { what } => what,
+            SearchError::Regex { .. } => "regex",
+        };
+        Problem::bad_request("bad_parameter", text::one_line(&error.to_string())).in_field(field)
+    })
 }
 
 /// The period of which `page` has all matching lines. `None` if it has no lines.
@@ -234,20 +239,11 @@ fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64
     Some(first_ms..=end_ms.max(last_ms))
 }
 
-/// The newest matching lines, newest first. Empty if the query is invalid or the search fails.
-pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) -> Vec<Row> {
-    let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
-    asked.lines_max = lines_max;
-    let page = node.log_search.page(&asked).await;
-
-    let mut lines = page.map(|page| page.lines).unwrap_or_default();
+/// The newest matching lines, newest first.
+pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) -> Result<Vec<Row>, Problem> {
+    let mut lines = search(node, &LogQuery { lines_max, ..logs::read(node, query)? }).await?.lines;
     rows::remove_copies(&mut lines);
-    lines.into_iter().rev().map(row).collect()
-}
-
-/// Builds the fragment for a live update of the page.
-pub async fn live(node: &Node, query: &Query) -> Result<LiveFragment, Problem> {
-    Ok(LiveFragment { view: load_view(node, query).await? })
+    Ok(lines.into_iter().rev().map(row).collect())
 }
 
 /// The names of the query parameters that the page accepts.
@@ -259,10 +255,8 @@ pub fn parameter_names() -> Vec<&'static str> {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &parameter_names())?;
     let view = load_view(&node, &query).await?;
-    let mut page = Page::new(&node, &visit, Section::Diagnostics, "Logs");
-    if view.is_newest && view.refused.is_empty() {
-        page.live = format!("/live?view=logs&{}", view.given.query()).trim_end_matches('&').to_owned();
-    }
+    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Logs");
+    page.is_live &= view.is_newest;
     page::render(&LogsTemplate { page, view })
 }
 
@@ -270,10 +264,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
-    let asked = logs::read(&node, &query)?;
-    let found = node.log_search.page(&asked).await;
-    let found = found.map_err(|error| Refused(Problem::bad_request("bad_parameter", error.to_string())))?;
-    Ok(download_response(&found))
+    Ok(download_response(&search(&node, &logs::read(&node, &query)?).await?))
 }
 
 pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
@@ -290,9 +281,10 @@ pub(super) fn download_response(found: &LogPage) -> Response {
         lines.extend_from_slice(&serde_json::to_vec(line).unwrap_or_default());
         lines.push(b'\n');
     }
-    let headers = [
-        (header::CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")),
-        (header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment; filename=\"ringfort-log.ndjson\"")),
-    ];
+
+    // The name says that the file is cut, because a note among its lines would break their readers.
+    let cut = found.next.as_ref().map(|_| format!("-only-newest-{}", found.lines.len())).unwrap_or_default();
+    let disposition = format!("attachment; filename=\"ringfort-log{cut}.ndjson\"");
+    let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CONTENT_DISPOSITION, &disposition)];
     (headers, Body::from(lines)).into_response()
 }

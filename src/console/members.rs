@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
@@ -69,12 +69,6 @@ impl Choice {
         format!("show={show}&find={}&after={after}", show::escaped(&self.find))
     }
 
-    /// Where its live figures come from.
-    #[must_use]
-    pub fn live(&self) -> String {
-        format!("/live?view=members&{}", self.query(self.after))
-    }
-
     /// What is looked for.
     #[must_use]
     pub fn find(&self) -> &str {
@@ -102,19 +96,9 @@ struct Members {
     choice: Choice,
     may_invite: bool,
     invite: Option<Lines>,
-    lifetime: String,
     /// How many lines are offered first: one machine needs two more.
     count: usize,
-    wrong: String,
     done: &'static str,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "members/list.html", block = "live")]
-pub struct Live {
-    view: View,
-    choice: Choice,
 }
 
 /// The lines that bring in machines, one each; they are shown once.
@@ -277,7 +261,7 @@ pub fn serving(member: &MemberView) -> Light {
 #[must_use]
 pub fn why(member: &MemberView) -> String {
     if member.part == MemberState::Leaving && member.state == "up" {
-        return "Its data is being copied to the other machines.".to_owned();
+        return "It leaves once the other machines have its data.".to_owned();
     }
     format!("It {}.", member.reason.strip_prefix("it ").unwrap_or(&member.reason))
 }
@@ -307,7 +291,9 @@ fn row(me: NodeId, member: MemberView) -> Row {
     let serving = serving(&member);
     let why = why(&member);
     let drain = drain(&member);
-    let low = member.figures.as_ref().is_some_and(is_low);
+    let away = !matches!(member.state.as_str(), "up" | "suspect");
+    let figures = member.figures.filter(|_| !away);
+    let low = figures.as_ref().is_some_and(is_low);
     let good = |light: Light| matches!(light.kind, "ok" | "");
     Row {
         id: member.id.0,
@@ -323,12 +309,12 @@ fn row(me: NodeId, member: MemberView) -> Row {
         state,
         link,
         serving,
-        away: !matches!(member.state.as_str(), "up" | "suspect"),
+        away,
         since: member.since,
         why,
         drain,
         release: member.release,
-        figures: member.figures,
+        figures,
     }
 }
 
@@ -414,14 +400,8 @@ fn pages(rows: &[Row], begin: usize, choice: &Choice) -> Option<Pages> {
     })
 }
 
-/// What a live view of this choice shows.
-#[must_use]
-pub fn live(node: &Node, choice: Choice) -> Live {
-    Live { view: view(node, &choice), choice }
-}
-
 fn blank(node: &Node, visit: &Visit, choice: Choice) -> Members {
-    let page = Page { live: choice.live(), ..Page::new(node, visit, Section::Machines, "Machines") };
+    let page = Page::live(node, visit, Section::Machines, "Machines");
     let view = view(node, &choice);
     Members {
         page,
@@ -430,8 +410,6 @@ fn blank(node: &Node, visit: &Visit, choice: Choice) -> Members {
         choice,
         may_invite: visit.caller.may(Need::Admin),
         invite: None,
-        lifetime: String::new(),
-        wrong: String::new(),
         done: "",
     }
 }
@@ -445,24 +423,25 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// `POST /members/invite`: the page shows the line once.
-pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let made = match form.text("count").parse() {
-        Ok(count @ 1..=INVITES_AT_ONCE) => try_invite(&node, &visit, &form, count, None).await,
-        Ok(_) | Err(_) => {
-            let detail = format!("machines: from 1 to {INVITES_AT_ONCE}; nothing was changed");
-            Err(Problem::unprocessable("out_of_range", detail))
-        }
-    };
-    match made {
-        Ok(lines) => page::render(&Members { invite: Some(lines), ..blank(&node, &visit, Choice::default()) }),
-        Err(problem) => {
-            let lifetime = form.text("ttl").to_owned();
-            let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &Members { lifetime, wrong, ..blank(&node, &visit, Choice::default()) })
-        }
-    }
+pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let count = form.number("count")?.filter(|count| (1..=INVITES_AT_ONCE).contains(count));
+    let count = count.ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_AT_ONCE}")))?;
+
+    let lines = try_invite(&node, &visit, &form, count, None).await?;
+    page::render(&Members { invite: Some(lines), ..blank(&node, &visit, Choice::default()) })
+}
+
+/// Says that the history of machines which have left is missing. `None` if none has left.
+#[must_use]
+pub fn departed_note(node: &Node, history: &str) -> Option<String> {
+    const NAMES_MAX: usize = 5;
+
+    let state = node.control.state();
+    let departed = state.members.values().rev().filter(|member| member.state == MemberState::Removed);
+    let names: Vec<_> = departed.take(NAMES_MAX).map(|member| member.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!("Machines that have left the cluster, such as {}, took their {history} along.", names.join(", "))
+    })
 }
 
 /// Invites, in the place of a machine where one is named.

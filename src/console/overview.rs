@@ -47,22 +47,13 @@ const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 struct Overview {
     page: Page,
     range: Range,
-    /// Not live: it has a field to type in.
     steps: Option<FirstSteps>,
-    view: View,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "overview.html", block = "live")]
-pub struct Live {
     view: View,
 }
 
 struct View {
     /// What the vendor has asked or offered.
     pending: Pending,
-    at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
     /// Requests are refused for lack of machines. The alarms then say more than any failing call.
@@ -83,6 +74,8 @@ struct View {
     tiles: Vec<Tile>,
     more_machines: usize,
     totals: Totals,
+    /// Which counts the longer curves lack.
+    departed: Option<String>,
     charts: Charts,
 }
 
@@ -150,15 +143,9 @@ impl FirstSteps {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let range = range(&Query::parse(&uri, &["range"])?)?;
     let may = visit.caller.may(Need::Admin);
-    let live = format!("/live?view=overview&range={}", range.name());
-    let page = Page { live, ..Page::new(&node, &visit, Section::Overview, "Overview") };
+    let page = Page::live(&node, &visit, Section::Overview, "Overview");
     let steps = if may { first_steps(&node).await } else { None };
     page::render(&Overview { page, range, steps, view: view(&node, range, visit.caller.may(Need::ReadData)).await })
-}
-
-/// What changes while somebody watches, as it is now.
-pub async fn live(node: &Node, range: Range, reads_data: bool) -> Live {
-    Live { view: view(node, range, reads_data).await }
 }
 
 /// How far back to look, by one of the names of [`Range`].
@@ -180,10 +167,10 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         node.fleets.last_seen.count(None, DEVICE_COUNT_TIMEOUT),
     );
     let names = node.control.node_names();
-    let mut verdict = Verdict::of(snapshot.as_deref(), &alarms, &names);
+    let mut verdict = node.verdicts.judge(snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::State::Degraded;
-        "This machine is stopping: it finishes what it has begun.".clone_into(&mut verdict.text);
+        "This machine takes no new requests, because it is stopping.".clone_into(&mut verdict.text);
     }
 
     let lacks_quorum = alarms.iter().any(|alarm| alarm.code == Code::NoQuorum);
@@ -205,7 +192,6 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
     tiles.truncate(TILES_MAX);
     View {
         pending: node.hub.pending(),
-        at: WallTime::now().rfc3339(),
         verdict,
         workload: Workload::of(node, &curves),
         devices,
@@ -221,6 +207,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         more_machines: machines - tiles.len(),
         tiles,
         totals: totals(node, &activity),
+        departed: members::departed_note(node, "share of these curves"),
         charts: Charts { charts: machine_charts, is_missing: false },
     }
 }
@@ -255,6 +242,7 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     let copies = match (there == wanted, to_go) {
         (true, _) if each == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _) => format!("{each} copies of everything, on different machines"),
+        (false, _) if node.handoff.pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) => "The rest are on machines that are down or still comparing".to_owned(),
     };

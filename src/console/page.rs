@@ -15,17 +15,17 @@
 use std::convert::Infallible;
 
 use askama::Template;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
-use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 pub use crate::navigation::Section;
 use crate::navigation::{self, Entry, Tabs};
-use crate::show;
+use crate::{advice, show};
 use ringfort_cluster::survival::Survives;
 use ringfort_diagnostics::rescue::Rescue;
+use ringfort_http::cookie;
 pub use ringfort_http::origin::local_path;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
@@ -35,7 +35,7 @@ use ringfort_node::Node;
 use ringfort_observe::alarm::Alarm;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::alarm_code::Severity;
+use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -100,7 +100,7 @@ impl Theme {
     }
 
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        cookie(headers, THEME_COOKIE).and_then(Self::parse).unwrap_or(Self::Auto)
+        cookie::values(headers, THEME_COOKIE).find_map(Self::parse).unwrap_or(Self::Auto)
     }
 
     /// The theme with this name.
@@ -110,6 +110,11 @@ impl Theme {
     }
 }
 
+/// Marks a request whose response stands in for the page at this URL, such as the result of a form. A live update would
+/// replace what it shows.
+#[derive(Debug, Clone)]
+pub struct Snapshot(pub String);
+
 /// Who visits, and how.
 #[derive(Debug, Clone)]
 pub struct Visit {
@@ -117,6 +122,8 @@ pub struct Visit {
     pub theme: Theme,
     /// Path and query, to come back to.
     pub here: String,
+    /// See [`Snapshot`].
+    pub is_snapshot: bool,
     /// Whether htmx asks, which wants a fragment.
     pub partial: bool,
     /// Whether nobody on the way can read what is said.
@@ -127,11 +134,14 @@ impl Visit {
     /// What a request says about its visitor.
     #[must_use]
     pub fn of(uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
+        let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
+        let target = uri.path_and_query().map_or("/", |target| target.as_str());
         Self {
             caller: extensions.get::<Caller>().cloned().unwrap_or_else(|| Caller::anonymous(None)),
             secure: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
-            here: uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string),
+            here: snapshot.unwrap_or(target).to_owned(),
+            is_snapshot: snapshot.is_some(),
             partial: headers.contains_key("hx-request"),
         }
     }
@@ -153,12 +163,6 @@ impl FromRequestParts<Rescue> for Visit {
     }
 }
 
-fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let lines = headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
-    let mut pairs = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    pairs.find(|(known, _)| *known == name).map(|(_, value)| value)
-}
-
 /// The frame around a page's content; every template has it as `page`.
 #[derive(Debug, Clone)]
 pub struct Page {
@@ -176,8 +180,8 @@ pub struct Page {
     pub theme: Theme,
     /// Path and query of this page.
     pub here: String,
-    /// Where its live figures come from.
-    pub live: String,
+    /// Whether the whole page updates itself. Otherwise only its header does.
+    pub is_live: bool,
     pub survives: Survives,
     /// What is wrong, worst first.
     pub alarms: Vec<Alarm>,
@@ -201,11 +205,23 @@ impl Page {
             observes,
             theme: visit.theme,
             here: visit.here.clone(),
-            live: LIVE_PATH.to_owned(),
+            is_live: false,
             survives: node.ring.survives(),
             alarms: if observes { node.alarms.list() } else { Vec::new() },
             unused: navigation::unused(node),
         }
+    }
+
+    /// The frame of a page that is rendered again at every beat.
+    #[must_use]
+    pub fn live(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
+        Self { is_live: !visit.is_snapshot, ..Self::new(node, visit, section, title) }
+    }
+
+    /// The URL of the page's events.
+    #[must_use]
+    pub fn stream(&self) -> String {
+        if self.is_live { format!("{LIVE_PATH}?page={}", show::escaped(&self.here)) } else { LIVE_PATH.to_owned() }
     }
 
     /// The sections that the visitor may open.
@@ -248,6 +264,11 @@ impl Page {
         }
     }
 
+    #[must_use]
+    pub fn lacks_quorum(&self) -> bool {
+        self.alarms.iter().any(|alarm| alarm.code == Code::NoQuorum)
+    }
+
     /// What to do to survive more.
     #[must_use]
     pub fn next(&self) -> String {
@@ -273,32 +294,46 @@ pub fn kind(alarm: &Alarm) -> &'static str {
     if alarm.severity == Severity::Critical { "bad" } else { "warn" }
 }
 
-/// Renders a page, or a named block of it.
 pub fn render(template: &impl Template) -> Answer {
     render_as(StatusCode::OK, template)
 }
 
 /// The same with another status, such as 422 for a form with a mistake in it.
 pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
-    let html = template.render().map_err(|error| {
-        let detail = format!("this page could not be drawn: {error}; nothing was changed by drawing it");
-        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
-    })?;
-    Ok((status, Html(html)).into_response())
+    Ok((status, Html(to_html(template)?)).into_response())
 }
 
-/// Renders a page again with what is wrong on it, as a refusal.
-pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
-    let mut response = render_as(problem.status, template)?;
-    if let Some(seconds) = problem.retry_after_s {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-    }
+pub fn to_html(template: &impl Template) -> Result<String, Problem> {
+    template.render().map_err(|error| {
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", format!("this page could not be rendered: {error}"))
+    })
+}
+
+/// Renders the result of a form in place of another page than the form's own.
+pub fn render_at(url: String, template: &impl Template) -> Answer {
+    let mut response = render(template)?;
+    response.extensions_mut().insert(Snapshot(url));
     Ok(response)
 }
 
-/// Renders a page, as a refusal if there is a problem.
-pub fn render_or_refuse(problem: Option<&Problem>, template: &impl Template) -> Answer {
-    problem.map_or_else(|| render(template), |problem| render_refused(problem, template))
+/// Refuses a form on a page that the handler has rendered, where a reload of the form's own page would not do.
+pub fn refuse_on(problem: Problem, template: &impl Template) -> Answer {
+    let mut response = render(template)?;
+    response.extensions_mut().insert(Refused(problem));
+    Ok(response)
+}
+
+/// Renders a page that shows a problem by itself.
+pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
+    Ok(with_status_of(problem, render(template)?))
+}
+
+pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Response {
+    *response.status_mut() = problem.status;
+    if let Some(seconds) = problem.retry_after_s {
+        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+    }
+    response
 }
 
 /// What a page says that was reached after a change, by `?done=`; empty otherwise.
@@ -337,7 +372,7 @@ impl From<NodeError> for Refused {
 }
 
 impl IntoResponse for Refused {
-    /// Bare: [`wrap_response`] draws the page, because it knows the node and the visitor.
+    /// Bare: the middleware renders the page, because it knows the node and the visitor.
     fn into_response(self) -> Response {
         let mut response = self.0.status.into_response();
         response.extensions_mut().insert(self);
@@ -354,18 +389,8 @@ struct RefusedPage<'p> {
     sentence: String,
 }
 
-/// Around every handler of the console: the headers, and a page for each refusal.
-pub async fn wrap_response(State(node): State<Node>, request: Request, next: Next) -> Response {
-    let visit = Visit::of(request.uri(), request.headers(), request.extensions());
-    let mut response = next.run(request).await;
-    if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {
-        response = refuse(&node, &visit, &problem);
-    }
-    lock_down(response)
-}
-
-/// The page of a refusal.
-fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
+/// The page of a refusal that belongs to no form.
+pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
     draw_refusal(Page::new(node, visit, Section::Outside, title(problem)), problem)
 }
 
@@ -392,6 +417,7 @@ pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedReques
         caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
         here: local_path(&request.path_and_query).to_owned(),
+        is_snapshot: true,
         partial: false,
         secure: false,
     };
@@ -404,13 +430,9 @@ pub(super) fn title(problem: &Problem) -> &'static str {
 
 fn draw_refusal(page: Page, problem: &Problem) -> Response {
     let heading = heading(problem.status);
-    let sentence = show::sentence(&problem.detail);
-    let drawn = render_as(problem.status, &RefusedPage { page, problem, heading, sentence });
-    let mut response = drawn.unwrap_or_else(|Refused(problem)| problem.into_response());
-    if let Some(seconds) = problem.retry_after_s {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
-    }
-    response
+    let sentence = advice::sentence(&problem.detail);
+    let rendered = render_refused(problem, &RefusedPage { page, problem, heading, sentence });
+    rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
 /// A refusal in a few words, by what the visitor can do.

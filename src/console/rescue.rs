@@ -167,6 +167,7 @@ fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedReques
     }
 
     let visit = Visit {
+        is_snapshot: true,
         caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
         here: page::local_path(&request.path_and_query).to_owned(),

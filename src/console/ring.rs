@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
+use axum::response::Response;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Refused, Section, Visit};
@@ -17,6 +18,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::plan::{Margins, PlansView};
+use ringfort_cluster::ring::is_among;
 use ringfort_cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
@@ -73,14 +75,6 @@ impl Choice {
     pub fn of(query: &Query) -> Result<Self, Refused> {
         Ok(Self { partition: query.number("p")?, node: query.number("node")? })
     }
-
-    /// Where its live figures come from.
-    #[must_use]
-    pub fn live(self) -> String {
-        let number =
-            |name: &str, number: Option<u64>| number.map(|number| format!("&{name}={number}")).unwrap_or_default();
-        format!("/live?view=ring{}{}", number("p", self.partition.map(u64::from)), number("node", self.node))
-    }
 }
 
 #[derive(Template)]
@@ -90,15 +84,7 @@ struct Ring {
     view: View,
     asked: KeyLookup,
     what_if: WhatIf,
-    wrong: String,
     done: &'static str,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "ring.html", block = "live")]
-pub struct Live {
-    view: View,
 }
 
 /// Where it is shown where a key is.
@@ -115,7 +101,6 @@ struct KeyLookup {
     found: Option<KeyLocation>,
     /// Its page, for whoever may see values.
     key_url: Option<String>,
-    wrong: String,
     buckets: Vec<String>,
 }
 
@@ -163,7 +148,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let drawing = draw::draw(&ring, &looks, &names, chosen_node);
     let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
     let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
-    let (kind, sentence) = sentence(&ring, counts);
+    let (kind, sentence) = sentence(&ring, counts, looks.values().all(|look| *look != Look::Down));
     let down: Vec<&str> = ring
         .nodes
         .iter()
@@ -196,19 +181,42 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     }
 }
 
-fn sentence(ring: &RingView, HealthCounts { below, lost, .. }: HealthCounts) -> (&'static str, String) {
+fn sentence(
+    ring: &RingView,
+    HealthCounts { below, lost, .. }: HealthCounts,
+    are_all_up: bool,
+) -> (&'static str, String) {
     let partitions = |count: usize| show::plural(count as u64, "part", "parts");
     let moving = ring.partitions.iter().filter(|partition| partition.next.is_some()).count();
     match (below, lost) {
         (_, 1..) => {
             ("bad", format!("Too few copies of {} are available: some requests are refused.", partitions(lost)))
         }
-        (1.., 0) => ("warn", format!("All data is available, but copies of {} are missing.", partitions(below))),
-        (0, 0) if moving > 0 => {
-            ("ok", format!("All data is available. {} of it are being copied to other machines.", partitions(moving)))
+        (_, 0) if moving > 0 && ring.pause.is_some() && (below == 0 || are_all_up) => {
+            ("warn", format!("All data is available. The move of {} is paused.", partitions(moving)))
         }
+        // A new owner counts as a missing copy until it has compared its data with the others.
+        (_, 0) if moving > 0 && (below == 0 || are_all_up) => {
+            ("ok", format!("All data is available. {} of it are moving to other machines.", partitions(moving)))
+        }
+        (1.., 0) if are_all_up => (
+            "warn",
+            format!("All data is available. Machines are still completing their copies of {}.", partitions(below)),
+        ),
+        (1.., 0) => ("warn", format!("All data is available, but copies of {} are missing.", partitions(below))),
         (0, 0) => ("ok", "All copies are there.".to_owned()),
     }
+}
+
+/// The parts of which a machine is to hold a copy that it does not have yet. Unlike [`TransferView::partitions`], this
+/// counts what the column "Parts" counts.
+#[must_use]
+pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
+    let is_due = |partition: &&PartitionView| {
+        let target = partition.next.as_ref().unwrap_or(&partition.now);
+        is_among(target, id) && !target.synced.contains(&id) && !partition.now.synced.contains(&id)
+    };
+    ring.partitions.iter().filter(is_due).count()
 }
 
 impl View {
@@ -216,7 +224,7 @@ impl View {
     fn progress(&self, transfer: &TransferView) -> usize {
         let its =
             self.ring.nodes.iter().find(|share| share.id == transfer.to).map_or(0, |share| share.owns + share.comes);
-        100 - (transfer.partitions * 100).checked_div(its).unwrap_or(0).min(100)
+        100 - (parts_left(&self.ring, transfer.to) * 100).checked_div(its).unwrap_or(0).min(100)
     }
 }
 
@@ -262,14 +270,8 @@ pub fn margins(margins: &Margins) -> String {
     }
 }
 
-/// What a live view of the ring shows.
-#[must_use]
-pub fn live(node: &Node, choice: Choice, may: bool) -> Live {
-    Live { view: view(node, choice, may) }
-}
-
 fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ring, Refused> {
-    let page = Page { live: choice.live(), ..Page::new(node, visit, Section::Machines, "Ring") };
+    let page = Page::live(node, visit, Section::Machines, "Ring");
     let view = view(node, choice, visit.caller.may(Need::Operate));
     // Names of buckets are for those who may see them.
     let mut buckets: Vec<String> = if visit.caller.may(Need::ReadData) {
@@ -282,7 +284,7 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     }
     let asked = KeyLookup { buckets, ..KeyLookup::default() };
     let what_if = WhatIf::of(node, query)?;
-    Ok(Ring { page, view, asked, what_if, wrong: String::new(), done: "" })
+    Ok(Ring { page, view, asked, what_if, done: "" })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -308,77 +310,55 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     if bucket.is_empty() && bytes.is_empty() {
         return Ok(KeyLookup::default());
     }
-    let found = match Key::new(bytes.to_vec()).map_err(NodeError::from) {
-        Ok(sought) => node.ring.key_location(&bucket, &sought).await.map_err(Problem::from),
-        Err(error) => Err(error.into()),
-    };
-    let wrong = found.as_ref().err().map(|problem| show::sentence(&problem.detail)).unwrap_or_default();
-    let key_url = found.is_ok().then(|| data::key_url(&bucket, "key", bytes));
-    Ok(KeyLookup { bucket, key, found: found.ok(), key_url, wrong, buckets: Vec::new() })
+
+    let sought = Key::new(bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
+    let found = node.ring.key_location(&bucket, &sought).await.map_err(|error| {
+        if let NodeError::NoSuchBucket { name } = &error {
+            form::invalid("bucket", format!("there is no bucket `{name}`"))
+        } else {
+            error.into()
+        }
+    })?;
+    let key_url = Some(data::key_url(&bucket, "key", bytes));
+    Ok(KeyLookup { bucket, key, found: Some(found), key_url, buckets: Vec::new() })
 }
 
-/// After a change: the way to the page with what was done, or the page with what is wrong.
-fn answer(node: &Node, visit: &Visit, changed: Result<&'static str, Problem>) -> Answer {
-    match changed {
-        Ok(done) => Ok(page::see_other(&format!("{RING}?done={done}"))),
-        Err(problem) => {
-            let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &Ring { wrong, ..blank(node, visit, Choice::default(), &Query::default())? })
-        }
-    }
+fn see_ring(done: &str) -> Response {
+    page::see_other(&format!("{RING}?done={done}"))
 }
 
 pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
-    let staged = node.ring.stage_plan(&visit.caller).await;
-    answer(&node, &visit, staged.map(|_plans| "staged").map_err(Problem::from))
+    node.ring.stage_plan(&visit.caller).await?;
+    Ok(see_ring("staged"))
 }
 
 pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
-    let cleared = node.ring.clear_plan(&visit.caller).await;
-    answer(&node, &visit, cleared.map(|()| "cleared").map_err(Problem::from))
+    node.ring.clear_plan(&visit.caller).await?;
+    Ok(see_ring("cleared"))
 }
 
 /// `POST /ring/commit`: the plan that was shown; what only removed machines had is given up where that is typed.
-pub async fn commit(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let changed = try_commit(&node, &visit, &form).await;
-    answer(&node, &visit, changed)
-}
-
-async fn try_commit(node: &Node, visit: &Visit, form: &Form) -> Result<&'static str, Problem> {
+pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let bad = |_no_number| Problem::unprocessable("bad_plan", "version is not a plan's number; nothing was changed");
     let version = form.text("version").parse().map_err(bad)?;
-    let accept_loss = match form.text("accept").trim() {
-        "" => BTreeSet::new(),
-        ACCEPT => node.ring.plans().removed.into_iter().collect(),
-        _ => {
-            let detail = format!("type `{ACCEPT}`, or nothing; nothing was changed");
-            return Err(Problem::unprocessable("not_confirmed", detail));
-        }
+    let accept_loss = match form.given("accept") {
+        None => BTreeSet::new(),
+        Some(ACCEPT) => node.ring.plans().removed.into_iter().collect(),
+        Some(_) => return Err(form::invalid("accept", format!("type `{ACCEPT}`, or nothing")).into()),
     };
+
     node.ring.commit_plan(&visit.caller, version, accept_loss).await?;
-    Ok("committed")
+    Ok(see_ring("committed"))
 }
 
-pub async fn pause(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let changed = try_pause(&node, &visit, &form).await;
-    answer(&node, &visit, changed)
-}
-
-async fn try_pause(node: &Node, visit: &Visit, form: &Form) -> Result<&'static str, Problem> {
+pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let lasts = Duration::from_millis(query::ttl_ms("for", form.text("for"))?);
-    let reason = match form.text("reason").trim() {
-        "" => "no reason given".to_owned(),
-        reason => reason.to_owned(),
-    };
+    let reason = form.given("reason").unwrap_or("no reason given").to_owned();
     node.handoff.set_pause(&visit.caller, Some((reason, lasts))).await?;
-    Ok("paused")
+    Ok(see_ring("paused"))
 }
 
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
-    let resumed = node.handoff.set_pause(&visit.caller, None).await;
-    answer(&node, &visit, resumed.map(|()| "resumed").map_err(Problem::from))
+    node.handoff.set_pause(&visit.caller, None).await?;
+    Ok(see_ring("resumed"))
 }

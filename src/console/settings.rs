@@ -1,5 +1,6 @@
 //! `/settings/…`: who may do what, and what can be set, each on a page of its own.
 
+use crate::form;
 use crate::form::Form;
 use ringfort_http::problem::Problem;
 use ringfort_proto::access::scope::Scope;
@@ -40,8 +41,7 @@ pub fn about(scope: &Scope) -> &'static str {
 pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
     let chosen = form.all("scope").map(Scope::parse).collect::<Option<Vec<_>>>().unwrap_or_default();
     if chosen.is_empty() {
-        let detail = "scopes: choose what it may do, at least one; nothing was changed";
-        return Err(Problem::unprocessable("out_of_range", detail));
+        return Err(form::invalid("scope", "scopes: choose what it may do, at least one"));
     }
     Ok(chosen)
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 
+use crate::advice;
 use crate::curves::{Charts, Curves};
+use crate::form;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
@@ -22,12 +23,10 @@ use ringfort_http::query::Query;
 use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::error::NodeError;
 
 const SINK_PARAM: Param = Param::from_pattern(ONE);
 const ACTION_PARAM: Param = Param::from_pattern(ACTION);
@@ -35,9 +34,6 @@ const ACTION_PARAM: Param = Param::from_pattern(ACTION);
 pub const LIST: &str = "/sinks";
 pub const ONE: &str = "/sinks/{name}";
 pub const ACTION: &str = "/sinks/{name}/{action}";
-
-/// The longest URL and list of buckets, with every byte escaped.
-const FORM_BYTES_MAX: usize = 32 * 1024;
 
 const PARKED_PAGE: usize = 20;
 /// Buckets with a box in the form. More would make the page heavy, so their names are typed.
@@ -57,16 +53,15 @@ const DONE: &[(&str, &str)] = &[
 ];
 
 /// What a visitor may do with sinks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rights {
+#[derive(Clone, Copy)]
+struct Rights {
     operate: bool,
     define: bool,
     read: bool,
 }
 
 impl Rights {
-    #[must_use]
-    pub fn of(caller: &Caller) -> Self {
+    fn of(caller: &Caller) -> Self {
         Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
     }
 }
@@ -107,21 +102,17 @@ struct Frame {
     gone: u64,
     /// Shown once, after the cluster has made it.
     secret: Option<String>,
-    live: String,
+    /// The rendered [`List`] or [`One`].
+    content: String,
     rights: Rights,
     /// None on the list.
     detail: Option<Detail>,
     /// What the form shows. It never shows the secret.
-    name: String,
     fields: Document,
     /// The buckets that a sink can send.
     buckets: Vec<String>,
-    wrong: String,
-    /// The form to show open: `define`, or the name of an action.
-    refused: String,
 }
 
-/// The parts of one sink's page that are too costly to keep live.
 struct Detail {
     sink: SinkView,
     from: String,
@@ -156,25 +147,18 @@ impl<'a> One<'a> {
     }
 }
 
-/// The live part of the list, or of one sink.
-pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
-    let Some(name) = name else { return List { sinks: node.sinks.views(rights.define).await, rights }.render().ok() };
-    check_name(name).ok()?;
-    One::of(node, &node.sinks.view(name, rights.define).await.ok()?, rights).await.render().ok()
-}
-
 impl Detail {
     /// A part that fails says why, so that the rest of the page still works while machines are down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text("from")?.unwrap_or_default();
         let to = query.text("to")?.unwrap_or_default();
-        let why = |problem: Problem| show::sentence(&problem.detail);
-        let hours = async {
-            let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
-            Ok(node.sinks.balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
-        };
-        let hours = hours.await.map_err(why);
+        let why = |problem: Problem| advice::sentence(&problem.detail);
+
+        let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
+        let hours = node.sinks.balance(name, from_ms, to_ms).await;
+        let hours = hours.map(|hours| hours.into_iter().rev().collect()).map_err(|error| why(error.into()));
+
         let mut parked = None;
         if sink.parked > 0 && caller.may(Need::Data) {
             let page = node.sinks.list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
@@ -192,49 +176,32 @@ impl Detail {
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>, query: &Query) -> Result<Self, Problem> {
         let rights = Rights::of(&visit.caller);
-        let mut page = Page::new(node, visit, Section::Data, "Sinks");
-        page.live = "/live?view=sinks".to_owned();
-        let (detail, fields, live) = if let Some(name) = name {
+        let (detail, content) = if let Some(name) = name {
             let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
-            (page.title, page.live) = (format!("Sink {name}"), format!("/live?view=sinks&id={name}"));
-            let fields = detail.sink.definition.clone();
-            let live = One::of(node, &detail.sink, rights).await.render().ok();
-            (Some(detail), fields, live)
+            let content = page::to_html(&One::of(node, &detail.sink, rights).await)?;
+            (Some(detail), content)
         } else {
-            (None, Document::default(), live(node, None, rights).await)
+            (None, page::to_html(&List { sinks: node.sinks.views(rights.define).await, rights })?)
         };
-        let live = live.unwrap_or_default();
-        let done = String::new();
-        let name = String::new();
-        let wrong = String::new();
+
+        let title = name.map_or_else(|| "Sinks".to_owned(), |name| format!("Sink {name}"));
         let buckets = node.control.buckets().into_iter().filter(|(_, bucket)| can_send(bucket.definition.kind));
-        let buckets = buckets.map(|(name, _)| name).collect();
         Ok(Self {
-            page,
-            done,
+            page: Page::live(node, visit, Section::Data, title),
+            done: String::new(),
             gone: 0,
             secret: None,
-            live,
+            content,
             rights,
+            fields: detail.as_ref().map(|detail| detail.sink.definition.clone()).unwrap_or_default(),
             detail,
-            name,
-            fields,
-            buckets,
-            wrong,
-            refused: String::new(),
+            buckets: buckets.map(|(name, _)| name).collect(),
         })
     }
 
     /// The chosen buckets are always among them, so that saving drops none.
     fn offered(&self) -> BTreeSet<&String> {
         self.buckets.iter().take(BUCKETS_OFFERED).chain(&self.fields.buckets).collect()
-    }
-
-    fn refuse(self, form: &str, problem: &Problem) -> Answer {
-        page::render_refused(
-            problem,
-            &Self { wrong: show::sentence(&problem.detail), refused: form.to_owned(), ..self },
-        )
     }
 }
 
@@ -251,59 +218,43 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await? })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    define(&node, visit, None, &form).await
-}
-
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = name(&uri, SINK_PARAM)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    define(&node, visit, Some(&name), &form).await
-}
-
-async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Form) -> Answer {
-    let name = existing.unwrap_or_else(|| form.text("name").trim());
-    let no_query = Query::default();
-    let defined = async {
-        check_name(name)?;
-        match (existing, node.sinks.view(name, false).await) {
-            (None, Ok(_)) => Err(Reason::Conflict.because(format!("there is a sink `{name}` already")).into()),
-            (Some(_), Err(error)) => Err(error),
-            _ => node.sinks.put(&visit.caller, name, document(form)).await,
-        }
-    };
-    let defined: Result<_, NodeError> = Box::pin(defined).await;
-    let done = if existing.is_some() { "change" } else { "create" };
-    match defined.map(|defined| defined.secret) {
-        Ok(None) => Ok(page::see_other(&format!("{LIST}/{name}?done={done}"))),
-        // A redirect would have to carry the secret in its URL.
-        Ok(secret) => {
-            visit.here = format!("{LIST}/{name}");
-            page::render(&Frame { secret, ..Frame::of(node, &visit, Some(name), &no_query).await? })
-        }
-        Err(error) => {
-            let frame = Frame::of(node, &visit, existing, &no_query).await?;
-            Frame { name: name.to_owned(), fields: document(form), ..frame }.refuse("define", &error.into())
-        }
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let name = form.text("name").trim();
+    check_name(name).map_err(|refused| Problem::from(refused).in_field("name"))?;
+    if node.sinks.view(name, false).await.is_ok() {
+        return Err(form::name_is_taken("sink", name).into());
     }
+    Box::pin(define(&node, visit, name, &form, "create")).await
 }
 
-pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let name = name(&uri, SINK_PARAM)?;
+    // A change must not create a sink that somebody has just removed.
+    node.sinks.view(&name, false).await?;
+    Box::pin(define(&node, visit, &name, &form, "change")).await
+}
+
+async fn define(node: &Node, visit: Visit, name: &str, form: &Form, done: &str) -> Answer {
+    let url = format!("{LIST}/{name}");
+    let Some(secret) = node.sinks.put(&visit.caller, name, document(form)).await?.secret else {
+        return Ok(page::see_other(&format!("{url}?done={done}")));
+    };
+
+    let visit = Visit { here: url, ..visit };
+    let frame = Frame { secret: Some(secret), ..Frame::of(node, &visit, Some(name), &Query::default()).await? };
+    page::render_at(visit.here, &frame)
+}
+
+pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name(&uri, SINK_PARAM)?;
     let action = ACTION_PARAM.extract(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    match Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await {
-        Ok(_) if action == "remove" => Ok(page::see_other(&format!("{LIST}?done=remove"))),
-        Ok(affected) => {
-            let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
-            Ok(page::see_other(&format!("{LIST}/{name}?done={action}{}", counts.unwrap_or_default())))
-        }
-        Err(problem) => {
-            visit.here = format!("{LIST}/{name}");
-            Frame::of(&node, &visit, Some(&name), &Query::default()).await?.refuse(&action, &problem)
-        }
+    let affected = Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await?;
+    if action == "remove" {
+        return Ok(page::see_other(&format!("{LIST}?done=remove")));
     }
+
+    let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
+    Ok(page::see_other(&format!("{LIST}/{name}?done={action}{}", counts.unwrap_or_default())))
 }
 
 async fn carry_out(

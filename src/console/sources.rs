@@ -1,12 +1,15 @@
 //! `/sources`: all sources with the form for a new one, and one source with its runs and its form.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 
 use crate::definition::{Fields, Names};
+use crate::form;
 use crate::form::Form;
+use crate::page::Refused;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_features::sources::may_define;
@@ -16,11 +19,9 @@ use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::error::NodeError;
 
 const SOURCE_PARAM: Param = Param::from_pattern(ONE);
 const ACTION_PARAM: Param = Param::from_pattern(ACTION);
@@ -29,8 +30,6 @@ pub const LIST: &str = "/sources";
 pub const ONE: &str = "/sources/{name}";
 pub const ACTION: &str = "/sources/{name}/{action}";
 
-/// The longest URL and secret, with every byte escaped.
-const FORM_BYTES_MAX: usize = 32 * 1024;
 const FIELDS: Names = Names {
     texts: &[
         "from",
@@ -60,21 +59,20 @@ const DONE: &[(&str, &str)] = &[
 ];
 
 /// What a visitor may do with sources.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rights {
+#[derive(Clone, Copy)]
+struct Rights {
     operate: bool,
     define: bool,
     read: bool,
 }
 
 impl Rights {
-    #[must_use]
-    pub fn of(caller: &Caller) -> Self {
+    fn of(caller: &Caller) -> Self {
         Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
     }
 }
 
-fn document(form: &Form, stored: &Fields) -> Result<Document, NodeError> {
+fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
     let document: Document = FIELDS.edited(form, stored)?;
     let secret =
         Some(form.text("secret").trim()).filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
@@ -86,18 +84,20 @@ fn document(form: &Form, stored: &Fields) -> Result<Document, NodeError> {
 struct Frame {
     page: Page,
     done: &'static str,
-    live: String,
+    /// The rendered [`List`] or [`One`].
+    content: String,
     rights: Rights,
     /// None on the list.
     source: Option<SourceView>,
     fields: Fields,
-    wrong: String,
 }
 
 #[derive(Template)]
 #[template(path = "sources/list.html")]
 struct List {
     sources: Vec<SourceView>,
+    /// The buckets of the sources, as far as their first run has made them.
+    buckets: BTreeSet<String>,
     rights: Rights,
 }
 
@@ -105,85 +105,70 @@ struct List {
 #[template(path = "sources/one.html")]
 struct One {
     source: SourceView,
+    /// The first run makes it.
+    has_bucket: bool,
     rights: Rights,
 }
 
-/// The live part of the list, or of one source.
-pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
-    match name {
-        Some(name) => One { source: node.sources.view(name, rights.define).await.ok()?, rights }.render().ok(),
-        None => List { sources: node.sources.views(1, rights.define), rights }.render().ok(),
-    }
-}
-
-impl Frame {
-    async fn of(node: &Node, visit: &Visit, name: Option<&str>) -> Result<Self, NodeError> {
-        let rights = Rights::of(&visit.caller);
-        let mut page = Page::new(node, visit, Section::Data, "Sources");
-        page.live = "/live?view=sources".to_owned();
-        let mut source = None;
-        if let Some(name) = name {
-            source = Some(node.sources.view(name, rights.define).await?);
-            (page.title, page.live) = (format!("Source {name}"), format!("/live?view=sources&id={name}"));
-        }
-        let fields = source.as_ref().map(|source| FIELDS.stored(&source.definition)).unwrap_or_default();
-        let live = live(node, name, rights).await.unwrap_or_default();
-        Ok(Self { page, done: "", live, rights, source, fields, wrong: String::new() })
-    }
-
-    /// Shows the form again with what was typed.
-    fn refuse(self, form: &Form, error: NodeError) -> Answer {
-        let problem = Problem::from(error);
-        page::render_refused(
-            &problem,
-            &Self { fields: FIELDS.typed(form), wrong: show::sentence(&problem.detail), ..self },
-        )
-    }
+fn exists(node: &Node, bucket: &str) -> bool {
+    node.control.view().of_any_kind(bucket).is_ok()
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, None).await? })
+    let rights = Rights::of(&visit.caller);
+    let sources = node.sources.views(1, rights.define);
+    let buckets = sources.iter().map(|it| it.definition.bucket.clone()).filter(|name| exists(&node, name)).collect();
+
+    let frame = Frame {
+        page: Page::live(&node, &visit, Section::Data, "Sources"),
+        done: page::done(&uri, DONE)?,
+        content: page::to_html(&List { sources, buckets, rights })?,
+        rights,
+        source: None,
+        fields: Fields::default(),
+    };
+    std::future::ready(page::render(&frame)).await
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, Some(&name)).await? })
+    let rights = Rights::of(&visit.caller);
+    let source = node.sources.view(&name, rights.define).await?;
+    let one = One { has_bucket: exists(&node, &source.definition.bucket), source, rights };
+
+    page::render(&Frame {
+        page: Page::live(&node, &visit, Section::Data, format!("Source {name}")),
+        done: page::done(&uri, DONE)?,
+        content: page::to_html(&one)?,
+        rights,
+        fields: FIELDS.stored(&one.source.definition),
+        source: Some(one.source),
+    })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").trim();
-    let made = async {
-        if node.control.state().source(name).is_ok() {
-            return Err(Reason::Conflict.because(format!("there is a source `{name}` already")).into());
-        }
-        node.sources.put(&visit.caller, name, document(&form, &Fields::default())?).await
-    };
-    match made.await {
-        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
-        Err(error) => Frame::of(&node, &visit, None).await?.refuse(&form, error),
+    if node.control.state().source(name).is_ok() {
+        return Err(form::name_is_taken("source", name).into());
     }
+
+    node.sources.put(&visit.caller, name, document(&form, &Fields::default())?).await?;
+    Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let frame = Frame::of(&node, &visit, Some(&name)).await?;
-    let changed = async { node.sources.put(&visit.caller, &name, document(&form, &frame.fields)?).await };
-    match changed.await {
-        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
-        Err(error) => frame.refuse(&form, error),
-    }
+    let stored = FIELDS.stored(&node.sources.view(&name, may_define(&visit.caller)).await?.definition);
+
+    node.sources.put(&visit.caller, &name, document(&form, &stored)?).await?;
+    Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
 }
 
-pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Result<Form, Refused>) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
     match action.as_str() {
-        "approve" => {
-            let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-            node.sources.approve(&visit.caller, &name, form.text("sha256")).await?;
-        }
+        "approve" => node.sources.approve(&visit.caller, &name, form?.text("sha256")).await?,
         "remove" => {
             node.sources.act(&visit.caller, &name, TaskAction::Remove).await?;
             return Ok(page::see_other(&format!("{LIST}?done=remove")));

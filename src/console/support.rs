@@ -1,20 +1,18 @@
 //! `/support`: a file with all that is known of the cluster, for people who cannot reach it.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 use ringfort_diagnostics::support::Destination;
 
 use crate::form::Form;
+use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{form, page, show};
 use ringfort_diagnostics::bundle::history::Step;
 use ringfort_diagnostics::bundle::{BundleOptions, BundleView};
-use ringfort_http::problem::Problem;
 use ringfort_hub::view::RequestView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_runtime::error::NodeError;
 
 /// The page, and its button.
 pub const PATH: &str = "/support";
@@ -45,12 +43,11 @@ struct Support {
     /// What is wrong with mail.
     mail: String,
     done: &'static str,
-    wrong: String,
 }
 
 async fn draw(node: &Node, visit: &Visit) -> Support {
     let (history, hub) = tokio::join!(node.bundles.history(), node.hub.view());
-    let page = Page::new(node, visit, Section::Diagnostics, "Support");
+    let page = Page::live(node, visit, Section::Diagnostics, "Support");
     let mail = node.outbox.trouble().unwrap_or_default();
     let may_send = visit.caller.may(Need::Operate);
     let bundles = node.bundles.list().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
@@ -64,49 +61,37 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
         destination: node.mailer.bundle_destination(),
         mail,
         done: "",
-        wrong: String::new(),
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?;
-    page::render(&Support { done, ..draw(&node, &visit).await })
+    let support = draw(&node, &visit).await;
+    // A file whose mail is stuck or refused is not on its way.
+    page::render(&Support { done: if support.mail.is_empty() { done } else { "" }, ..support })
 }
 
 /// `POST /support`: makes one.
-pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
+pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let is_ticked = |name: &str| !form.text(name).is_empty();
     let options = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
-    answer(&node, &visit, node.bundles.make(&visit.caller, options).await.map(|_made| PATH)).await
+    node.bundles.make(&visit.caller, options).await?;
+    Ok(page::see_other(PATH))
 }
 
-pub async fn send(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let sent = node.mailer.send_bundle(&visit.caller, form.text("id"), None).await;
-    answer(&node, &visit, sent.map(|()| "/support?done=sent")).await
+pub async fn send(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    node.mailer.send_bundle(&visit.caller, form.text("id"), None).await?;
+    Ok(page::see_other("/support?done=sent"))
 }
 
 /// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it names none.
-pub async fn decide(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-
-    let done = match (form.text("request"), form.text("id")) {
-        (request, "") => node.hub.decline(&visit.caller, request).await.map(|()| "/support?done=declined"),
-        (request, bundle) => node.hub.send(&visit.caller, request, bundle).await.map(|()| "/support?done=sent"),
+pub async fn decide(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let request = form.text("request");
+    let Some(bundle) = form.given("id") else {
+        node.hub.decline(&visit.caller, request).await?;
+        return Ok(page::see_other("/support?done=declined"));
     };
-    answer(&node, &visit, done).await
-}
 
-async fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {
-    match done {
-        Ok(url) => Ok(page::see_other(url)),
-        Err(error) => {
-            let wrong = show::sentence(&error.to_string());
-            page::render_refused(&Problem::from(error), &Support { wrong, ..draw(node, visit).await })
-        }
-    }
+    node.hub.send(&visit.caller, request, bundle).await?;
+    Ok(page::see_other("/support?done=sent"))
 }

@@ -1,18 +1,14 @@
 //! `/theme`: keeps the choice in a cookie, so that the server draws the right page at once, with and without script.
 
-use axum::extract::{Request, State};
 use axum::http::{HeaderValue, header};
 
 use crate::form::Form;
+use crate::page;
 use crate::page::{Answer, THEME_COOKIE, Theme};
-use crate::{form, page};
 use ringfort_http::problem::Problem;
-use ringfort_node::Node;
 
-pub async fn choose(State(node): State<Node>, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    chosen(&form)
+pub async fn choose(form: Form) -> Answer {
+    std::future::ready(chosen(&form)).await
 }
 
 /// Keeps what a form chooses.

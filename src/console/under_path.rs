@@ -51,9 +51,12 @@ fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
 fn in_text(prefix: &str, data: &Bytes) -> Bytes {
     let mut html = String::with_capacity(data.len());
     let mut is_in_tag = false;
+    let text = String::from_utf8_lossy(data);
+    let mut offset = 0;
 
-    for piece in String::from_utf8_lossy(data).split_inclusive("=\"/") {
+    for piece in text.split_inclusive("=\"/") {
         html.push_str(piece);
+        offset += piece.len();
         // Templates escape angle brackets everywhere else.
         if let Some(bracket) = piece.rmatches(['<', '>']).next() {
             is_in_tag = bracket == "<";
@@ -61,7 +64,10 @@ fn in_text(prefix: &str, data: &Bytes) -> Bytes {
 
         let Some(before) = piece.strip_suffix("=\"/") else { break };
         let is_data = [" value", " placeholder"].iter().any(|name| before.ends_with(name));
-        let is_return_address = before.ends_with("name=\"next\" value");
+        // After a refusal, the form has the address that the browser has sent, with the prefix.
+        let rest = text.get(offset..).unwrap_or_default();
+        let has_prefix = rest.strip_prefix(prefix.trim_start_matches('/')).is_some_and(|path| path.starts_with('/'));
+        let is_return_address = before.ends_with("name=\"next\" value") && !has_prefix;
         if is_in_tag && (!is_data || is_return_address) {
             html.insert_str(html.len() - 1, prefix);
         }
@@ -74,6 +80,14 @@ mod tests {
     use axum::http::HeaderValue;
 
     use super::{in_text, prefix, under};
+
+    #[test]
+    fn a_return_address_that_was_submitted_gets_no_second_prefix() {
+        let field = |path: &str| format!("<input name=\"next\" value=\"{path}\">");
+        for path in ["/data", "/store/data"] {
+            assert_eq!(in_text("/store", &field(path).into()), field("/store/data"));
+        }
+    }
 
     #[test]
     fn only_a_path_is_put_before_addresses_and_only_once() {

@@ -1,7 +1,6 @@
 //! Reads a form with a file (`multipart/form-data`, RFC 7578). It holds the small fields before the file, and passes the
 //! file on piece by piece.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
@@ -9,13 +8,18 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use axum::body::Bytes;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures_util::{FutureExt, stream};
 use multer::{Field, Multipart};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::form::Form;
+use crate::page::Refused;
 use ringfort_http::problem::Problem;
+use ringfort_node::Node;
 use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::worker;
@@ -26,26 +30,33 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 const PIECES_AHEAD: usize = 4;
 const ENDS_EARLY: &str = "the upload ends too early";
 
-/// What a form says before its file begins.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Fields {
-    values: BTreeMap<String, String>,
-    /// As the browser names the file; empty where none was chosen.
-    pub file_name: String,
-}
-
-impl Fields {
-    /// A field without the spaces around it; empty where it is not there.
-    pub fn text(&self, name: &str) -> &str {
-        self.values.get(name).map_or("", |value| value.trim())
-    }
-}
-
 /// A form with a file, as it comes in.
 pub struct Upload {
     feed: Feed,
     form: Multipart<'static>,
     file: Option<Field<'static>>,
+}
+
+/// Carries an upload from the middleware to its handler. The extensions of a request must be `Clone`.
+#[derive(Clone)]
+struct Received(Arc<Mutex<Option<Upload>>>);
+
+impl FromRequestParts<Node> for Upload {
+    type Rejection = Refused;
+
+    async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
+        let upload = parts.extensions.get().and_then(|Received(upload)| upload.lock().take());
+        std::future::ready(upload.ok_or_else(|| not_an_upload().into())).await
+    }
+}
+
+fn not_an_upload() -> Problem {
+    let detail = "an upload is sent as multipart/form-data with a boundary; nothing was changed";
+    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_an_upload", detail)
+}
+
+fn boundary(headers: &HeaderMap) -> Option<String> {
+    multer::parse_boundary(headers.get(header::CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
 /// Gives the parser a piece only when it cannot go on. Otherwise it would buffer all that arrives, without a limit.
@@ -83,13 +94,14 @@ fn explain(error: &multer::Error) -> String {
 }
 
 impl Upload {
+    #[must_use]
+    pub fn is_announced(headers: &HeaderMap) -> bool {
+        boundary(headers).is_some()
+    }
+
     /// Reads nothing yet.
     pub fn begin(headers: &HeaderMap, pieces: Pieces) -> Result<Self, Problem> {
-        let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let boundary = multer::parse_boundary(content_type).map_err(|_other| {
-            let detail = "an upload is sent as multipart/form-data with a boundary; nothing was changed";
-            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_an_upload", detail)
-        })?;
+        let boundary = boundary(headers).ok_or_else(not_an_upload)?;
         let feed = Feed { pieces, next: Arc::default(), bytes_left: HEAD_BYTES_MAX };
         let next = Arc::clone(&feed.next);
         let body = stream::poll_fn(move |_| match next.lock().take() {
@@ -100,23 +112,32 @@ impl Upload {
     }
 
     /// Reads the fields up to the file's first byte.
-    pub async fn fields(&mut self) -> Result<Fields, Problem> {
+    pub async fn fields(&mut self) -> Result<Form, Problem> {
         let refused = |error: io::Error| {
             let code = if error.kind() == io::ErrorKind::InvalidData { "bad_upload" } else { "body_broken" };
             Problem::bad_request(code, format!("{error}; nothing was changed"))
         };
-        let mut fields = Fields::default();
+        let mut fields = Vec::new();
         while let Some(field) = self.feed.run(self.form.next_field()).await.map_err(refused)? {
             let name = field.name().unwrap_or_default().to_owned();
             if name == "file" {
-                fields.file_name = field.file_name().unwrap_or_default().to_owned();
                 self.file = Some(field);
                 break;
             }
             let value = self.feed.run(field.bytes()).await.map_err(refused)?;
-            fields.values.insert(name, String::from_utf8_lossy(&value).into_owned());
+            fields.push((name, String::from_utf8_lossy(&value).into_owned()));
         }
-        Ok(fields)
+        Ok(Form::from_iter(fields))
+    }
+
+    pub(crate) fn leave_in(self, parts: &mut Parts) {
+        parts.extensions.insert(Received(Arc::new(Mutex::new(Some(self)))));
+    }
+
+    /// The name that the browser gives the file; empty if none was chosen.
+    #[must_use]
+    pub fn file_name(&self) -> &str {
+        self.file.as_ref().and_then(Field::file_name).unwrap_or_default()
     }
 
     /// The type that the browser gives the file.
@@ -152,11 +173,11 @@ mod tests {
     use axum::http::{HeaderMap, HeaderValue, header};
     use tokio::sync::mpsc;
 
-    use super::{Fields, Upload};
+    use super::{Form, Upload};
     use ringfort_http::problem::Problem;
 
     /// Sends a body in pieces of this many bytes.
-    async fn upload(body: &[u8], piece_bytes: usize) -> (Result<Fields, Problem>, Vec<u8>, bool) {
+    async fn upload(body: &[u8], piece_bytes: usize) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
         let (to, pieces) = mpsc::channel(body.len() + 1);
         for piece in body.chunks(piece_bytes) {
             to.send(Ok(Bytes::copy_from_slice(piece))).await.unwrap();
@@ -165,7 +186,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("content-type", HeaderValue::from_static("multipart/form-data; boundary=XyZ"));
         let mut upload = Upload::begin(&headers, pieces).unwrap();
-        let fields = upload.fields().await;
+        let fields = upload.fields().await.map(|fields| (fields, upload.file_name().to_owned()));
         let mut file = Vec::new();
         let mut broken = false;
         let mut pieces = upload.file();
@@ -186,8 +207,8 @@ mod tests {
         let body = [head.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
         for piece_bytes in [1, 2, 3, 7, 64, 4096] {
             let (fields, received, broken) = upload(&body, piece_bytes).await;
-            let fields = fields.unwrap();
-            assert_eq!((fields.text("key"), fields.file_name.as_str()), ("icao", "a.csv"));
+            let (fields, file_name) = fields.unwrap();
+            assert_eq!((fields.text("key"), file_name.as_str()), ("icao", "a.csv"));
             assert_eq!((received.as_slice(), broken), (&file[..], false), "{piece_bytes}");
         }
         let (_, received, broken) = upload(&body[..body.len() - 6], 5).await;
@@ -204,7 +225,7 @@ mod tests {
         let endless =
             [&b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"[..], &[b'x'; 100_000]].concat();
         assert_eq!(upload(&endless, 1000).await.0.unwrap_err().code, "bad_upload");
-        assert_eq!(upload(b"--XyZ--\r\n", 3).await.0, Ok(Fields::default()), "no file at all");
+        assert_eq!(upload(b"--XyZ--\r\n", 3).await.0, Ok(Default::default()), "no file at all");
         let no_boundary = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
         assert_eq!(Upload::begin(&no_boundary, mpsc::channel(1).1).err().unwrap().code, "not_an_upload");
         assert_eq!(upload(&[b'x'; 100_000], 1000).await.0.unwrap_err().code, "bad_upload", "no first boundary");

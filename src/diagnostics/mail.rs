@@ -1,12 +1,15 @@
 //! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may leave the site.
 //! Mails wait on disk until the relay accepts them. The first machine that is up writes for all.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Attachment, Body, MultiPart, SinglePart};
+use parking_lot::Mutex;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::Subject;
 use ringfort_proto::control::difference::private;
@@ -78,6 +81,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
+    /// The queued mails of bundles, each with its sender and the bundle's id, so that the history learns of a refusal.
+    bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
 impl Mailer {
@@ -101,6 +106,7 @@ impl Mailer {
             alarms,
             bundles,
             app_alarms,
+            bundle_mails: Mutex::default(),
         }
     }
 
@@ -142,7 +148,8 @@ impl Mailer {
             let from = options.clone();
             let bundle = Arc::clone(&bundle);
             let writing = move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
-            self.outbox.queue(&options, worker::block("writing a mail", writing).await?).await?;
+            let files = self.outbox.queue(&options, worker::block("writing a mail", writing).await?).await?;
+            self.bundle_mails.lock().extend(files.into_iter().map(|file| (file, (caller.clone(), id.to_owned()))));
         }
         self.outbox.wake.notify_one();
         let part = only.map(|number| format!(", part {number} of {count},")).unwrap_or_default();
@@ -150,6 +157,18 @@ impl Mailer {
             .note_bundle(caller, format!("mails diagnostics bundle {id}{part} to {}", private(&options.to.join(", "))))
             .await;
         Ok(())
+    }
+
+    async fn note_refused_bundles(&self, given_up: Vec<(PathBuf, String)>) {
+        let mut refused = BTreeMap::new();
+        for (file, why) in given_up {
+            refused.extend(self.bundle_mails.lock().remove(&file).map(|(caller, id)| (id, (caller, why))));
+        }
+
+        for (id, (caller, why)) in refused {
+            self.bundles.note_bundle(&caller, format!("fails to mail diagnostics bundle {id}: {why}")).await;
+        }
+        self.bundle_mails.lock().retain(|_, (_, id)| self.bundles.get(id).is_ok());
     }
 
     /// Mails alarms and sends queued mail until the node stops.
@@ -175,7 +194,9 @@ impl Mailer {
                     if !options.to.is_empty() {
                         self.write_mails(options, &mut written).await;
                     }
-                    self.outbox.send(options, self.clock.time_to_remove(), self.cluster.works_for_cluster()).await;
+                    let sending =
+                        self.outbox.send(options, self.clock.time_to_remove(), self.cluster.works_for_cluster());
+                    self.note_refused_bundles(sending.await).await;
                 }
                 None => self.outbox.forget_troubles(),
             }
@@ -336,7 +357,7 @@ impl Mailer {
             there.join(", ")
         );
         let mail = options.text(&subject, text);
-        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await
+        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await.map(drop)
     }
 }
 

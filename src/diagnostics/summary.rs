@@ -13,8 +13,7 @@ use crate::alarms::Alarms;
 use crate::availability::Availability;
 use crate::bundle::secrets::Secrets;
 use crate::crashes::CrashReports;
-use crate::trends::Trends;
-use crate::verdict::{self, Verdict};
+use crate::verdict::{self, Verdicts};
 use ringfort_admin::update::Updates;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
@@ -194,7 +193,7 @@ pub struct Summaries {
     availability: Arc<Availability>,
     crash_reports: Arc<CrashReports>,
     alarms: Arc<Alarms>,
-    trends: Arc<Trends>,
+    verdicts: Arc<Verdicts>,
 }
 
 impl Summaries {
@@ -209,7 +208,7 @@ impl Summaries {
         availability: Arc<Availability>,
         crash_reports: Arc<CrashReports>,
         alarms: Arc<Alarms>,
-        trends: Arc<Trends>,
+        verdicts: Arc<Verdicts>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -224,13 +223,13 @@ impl Summaries {
             availability,
             crash_reports,
             alarms,
-            trends,
+            verdicts,
         }
     }
 
     /// The summary without [`Summary::check_in`].
     pub async fn collect(&self) -> Summary {
-        let (snapshot, details, crashes) = tokio::join!(self.trends.snapshot(), self.details(), self.crashes());
+        let (health, details, crashes) = tokio::join!(self.verdicts.state(), self.details(), self.crashes());
         let alarms = self.alarms.list();
         let state = self.control.state();
         let settings = self.configuration.now();
@@ -253,7 +252,7 @@ impl Summaries {
             cluster: self.cluster.who.cluster.to_string(),
             at: time::rfc3339(self.cluster.time_ms()),
             every_s: settings.hub.sends_summaries().then(|| settings.hub.every.as_secs()),
-            health: Verdict::of(snapshot.as_deref(), &alarms, &BTreeMap::new()).state,
+            health,
             target: TARGET.to_owned(),
             releases,
             app,

@@ -22,6 +22,7 @@ use crate::{crashes, logs};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
+use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
 use ringfort_observe::crash::{Short, UNNOTED};
@@ -58,9 +59,14 @@ const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_byt
 
 /// The entries of all nodes.
 struct MergedTimeline {
+    /// Whether nodes have older entries that were not read.
+    is_cut: bool,
     linked: Vec<Linked>,
     unanswered: BTreeMap<NodeId, String>,
 }
+
+/// A search that has not reached the oldest entry after this long reports that there is more.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Filter {
@@ -71,13 +77,21 @@ pub struct Filter {
     /// Selects the entries about this node, and the cluster-wide entries that only this node has reported.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
+    pub phrase: Phrase,
     /// The most entries to return. If more match, the newest are returned.
     pub limit: usize,
 }
 
 impl Default for Filter {
     fn default() -> Self {
-        Self { since_ms: 0, until_ms: u64::MAX >> 16, node: None, kind: None, limit: TIMELINE_PAGE_MAX }
+        Self {
+            since_ms: 0,
+            until_ms: u64::MAX >> 16,
+            node: None,
+            kind: None,
+            phrase: Phrase::default(),
+            limit: TIMELINE_PAGE_MAX,
+        }
     }
 }
 
@@ -138,7 +152,17 @@ impl Filter {
         };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
             && self.node.is_none_or(is_about)
-            && self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)
+            && self.matches_content(entry)
+    }
+
+    fn matches_content(&self, entry: &Entry) -> bool {
+        self.kind.as_ref().is_none_or(|kind| *kind == entry.kind) && self.phrase.is_in(&entry.text)
+    }
+
+    /// Whether matches may be rare, so that the newest entries of each node are not enough.
+    #[must_use]
+    pub fn is_a_search(&self) -> bool {
+        self.kind.is_some() || !self.phrase.is_empty()
     }
 }
 
@@ -157,7 +181,7 @@ impl MergedTimeline {
         };
         TimelineView {
             entries: matching.iter().skip(skip).map(view).collect(),
-            more: skip > 0,
+            more: skip > 0 || self.is_cut,
             unanswered: self.unanswered.clone(),
         }
     }
@@ -270,7 +294,7 @@ impl Timeline {
         let deadline = time::mono() + END_FOUND_WITHIN;
         loop {
             if let Some(report) = self.fatal_report_since(last.at_ms()).await {
-                return Some((format!("failed: {}", report.reason), report.cause()));
+                return Some((format!("failed at {}: {}", report.at, report.reason), report.cause()));
             }
             if time::mono() >= deadline {
                 let text =
@@ -346,21 +370,56 @@ impl Timeline {
 
     /// The merged timeline of all nodes.
     pub async fn view(&self, filter: &Filter) -> TimelineView {
-        self.gather(filter.since_ms, filter.until_ms).await.view(filter)
+        self.gather(filter).await.view(filter)
     }
 
-    async fn gather(&self, since_ms: u64, until_ms: u64) -> MergedTimeline {
-        let since_ms = since_ms.saturating_sub(TIMELINE_CAUSE_MS);
-        let until_ms = until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
+    /// Reads backwards page by page, until a search has enough matches or its time is up.
+    async fn gather(&self, filter: &Filter) -> MergedTimeline {
+        let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_MS);
+        let mut until_ms = filter.until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
+        let deadline = time::mono() + SEARCH_TIME_MAX;
+
+        let mut entries = BTreeMap::new();
+        let mut unanswered = BTreeMap::new();
+        loop {
+            let page = self.gather_page(since_ms, until_ms, &mut unanswered).await;
+            let full_pages = page.iter().filter(|of_node| of_node.len() >= TIMELINE_PAGE_MAX);
+            let cut_ms = full_pages.filter_map(|of_node| of_node.iter().map(Entry::at_ms).min()).max();
+            entries.extend(page.into_iter().flatten().map(|entry| (entry.id.clone(), entry)));
+
+            let is_enough = |cut_ms| {
+                let read = entries.values().filter(|entry| (cut_ms..=filter.until_ms).contains(&entry.at_ms()));
+                read.filter(|entry| filter.matches_content(entry)).count() > filter.limit
+            };
+            match cut_ms {
+                Some(cut_ms) if cut_ms < until_ms && !is_enough(cut_ms) && time::mono() < deadline => until_ms = cut_ms,
+                _ => {
+                    let is_cut = cut_ms.is_some_and(|cut_ms| cut_ms >= filter.since_ms);
+                    return MergedTimeline {
+                        linked: timeline::link(entries.into_values().collect()),
+                        unanswered,
+                        is_cut,
+                    };
+                }
+            }
+        }
+    }
+
+    /// The newest entries of a period, as one list for each node or copy.
+    async fn gather_page(
+        &self,
+        since_ms: u64,
+        until_ms: u64,
+        unanswered: &mut BTreeMap<NodeId, String>,
+    ) -> Vec<Vec<Entry>> {
         let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
 
         let mut entries = Vec::new();
-        let mut unanswered = BTreeMap::new();
         for response in
             self.cluster.diagnose_all(&request(None), self.timeline_response(None, since_ms, until_ms)).await
         {
             match response.found {
-                Ok(DiagnosisResponse::Timeline(lines)) => entries.extend(parse_entries(response.node, &lines)),
+                Ok(DiagnosisResponse::Timeline(lines)) => entries.push(parse_entries(response.node, &lines)),
                 Ok(_) => {
                     unanswered.insert(response.node, "its answer is not understood".to_owned());
                 }
@@ -378,12 +437,12 @@ impl Timeline {
                 .await
             {
                 if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {
-                    entries.extend(parse_entries(*node, &lines));
+                    entries.push(parse_entries(*node, &lines));
                 }
             }
         }
 
-        MergedTimeline { linked: timeline::link(entries), unanswered }
+        entries
     }
 }
 

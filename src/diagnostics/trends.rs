@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::crashes::CrashReports;
 use crate::history::{HistoryFile, Stored};
 use crate::timeline::Timeline;
 use ringfort_base::time::{self, SteadyTime};
@@ -47,6 +48,7 @@ pub struct Trends {
     stopping: Stopping,
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
+    crash_reports: Arc<CrashReports>,
     history: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
     times: Arc<HistoryFile<History>>,
@@ -78,7 +80,12 @@ fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<Histor
 }
 
 impl Trends {
-    pub fn new(runtime: &Runtime, subsystems: Subsystems, timeline: Arc<Timeline>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        subsystems: Subsystems,
+        timeline: Arc<Timeline>,
+        crash_reports: Arc<CrashReports>,
+    ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
@@ -87,6 +94,7 @@ impl Trends {
             stopping: runtime.stopping.clone(),
             subsystems,
             timeline,
+            crash_reports,
             history: open_history(runtime, "outcomes"),
             times: open_history(runtime, "outcome-times"),
             comparing: tokio::sync::Mutex::default(),

@@ -2,17 +2,28 @@
 //! both show this verdict.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::alarms::Alarms;
+use crate::trends::Trends;
 use crate::trends::snapshot::Snapshot;
 use crate::trends::view::{Impact, LastingChange};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
+use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::{SERVER, Series};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::status::drain_of;
+use ringfort_runtime::control::Control;
+
+#[cfg(test)]
+mod tests;
 
 const MINUTE_S: u64 = 60;
 /// This many failures in the latest step decide the verdict before their cause is known, if they are a tenth of all
@@ -35,87 +46,227 @@ pub enum State {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteVerdict")]
 pub struct Verdict {
-    /// `failing`: requests fail, or an alarm is critical. `degraded`: requests are slow, background work fails, or
-    /// there is another alarm. `notice`: a few requests fail, or traffic has changed or is unknown.
+    /// `failing`: requests fail, every machine is drained, or an alarm is critical. `degraded`: requests are slow,
+    /// background work fails, or there is another alarm. `notice`: a few requests fail, traffic has changed or is
+    /// unknown, or a machine has crashed.
     pub state: State,
+    /// Its first sentence says whether requests succeed.
     pub text: String,
     /// What fails, is slow or has changed, with failures first.
     pub causes: Vec<LastingChange>,
+    /// The latest crash of a machine within the last day.
+    #[serde(default)]
+    pub crash: Option<Short>,
+    /// Whether every machine that is up is drained, so that `/readyz` fails on all of them.
+    #[serde(default)]
+    pub all_drained: bool,
 }
 
-impl Verdict {
-    /// `snapshot` is `None` if the outcomes could not be collected in time.
+/// Collects what the verdict depends on.
+pub struct Verdicts {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    alarms: Arc<Alarms>,
+    trends: Arc<Trends>,
+}
+
+/// What is known about the site.
+#[derive(Default)]
+struct Evidence<'e> {
+    /// `None` if the outcomes could not be collected in time.
+    counts: Option<Judgement>,
+    /// The names of the machines that are missing from the counts.
+    uncounted: Vec<&'e str>,
+    alarms: &'e [Alarm],
+    names: BTreeMap<NodeId, String>,
+    crash: Option<&'e Short>,
+    all_drained: bool,
+}
+
+/// What follows from a part of the evidence.
+#[derive(Debug, Clone)]
+struct Judgement {
+    state: State,
+    /// One sentence on whether requests succeed.
+    requests: String,
+    has_failures: bool,
+    /// A sentence on what else is wrong or has changed. Alarms take its place.
+    remark: Option<&'static str>,
+}
+
+impl Verdicts {
+    pub fn new(runtime: &Runtime, alarms: Arc<Alarms>, trends: Arc<Trends>) -> Self {
+        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), alarms, trends }
+    }
+
+    pub async fn current(&self) -> Verdict {
+        let (snapshot, alarms) = tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
+        self.judge(snapshot.as_deref(), &alarms)
+    }
+
+    /// Cheaper than [`Self::current`], because the state does not depend on what other machines' alarms are about.
+    pub async fn state(&self) -> State {
+        self.judge(self.trends.snapshot().await.as_deref(), &self.alarms.list()).state
+    }
+
+    /// The state in Prometheus format, for `/metrics`.
+    pub async fn prometheus(&self) -> String {
+        let current = self.state().await;
+        let states =
+            [(State::Ok, "ok"), (State::Notice, "notice"), (State::Degraded, "degraded"), (State::Failing, "failing")];
+        let samples = states
+            .map(|(state, name)| format!("ringfort_verdict{{state=\"{name}\"}} {}\n", u8::from(state == current)));
+
+        let head = "# HELP ringfort_verdict 1 for the site's state as the overview shows it.\n\
+                    # TYPE ringfort_verdict gauge\n";
+        head.to_owned() + &samples.concat()
+    }
+
+    /// For a caller that shows the snapshot and the alarms too.
     #[must_use]
-    pub fn of(snapshot: Option<&Snapshot>, alarms: &[Alarm], names: &BTreeMap<NodeId, String>) -> Self {
-        let unknown = || (State::Notice, "The results of requests are not known yet.".to_owned());
-        let (state, requests) = snapshot.map_or_else(unknown, judge_requests);
-        let causes = snapshot.map(|it| it.view.changes.clone()).unwrap_or_default();
+    pub fn judge(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
+        let state = self.control.state();
+        let members_up: Vec<_> = self.cluster.live().into_iter().filter_map(|node| state.member(node)).collect();
 
-        let roots = Vec::from_iter(alarms.iter().filter(|alarm| alarm.follows_from.is_none()));
-        let summarize = |alarm: &Alarm| {
-            let name = |node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}"));
-            alarm.code.summary(alarm.node.filter(|_| alarm.also_on.is_empty()).map(name).as_deref())
+        let evidence = Evidence {
+            counts: snapshot.map(judge_counts),
+            uncounted: snapshot.iter().flat_map(|it| &it.view.unanswered).map(|it| it.machine.as_str()).collect(),
+            alarms,
+            names: self.control.node_names(),
+            crash: snapshot.and_then(|it| it.crash.as_ref()),
+            all_drained: !members_up.is_empty() && members_up.iter().all(|member| drain_of(member).is_some()),
         };
-        let summary = match roots.as_slice() {
-            [] if state == State::Ok && !snapshot.is_some_and(has_recent_failures) => {
-                return Self { state, text: "All is well.".to_owned(), causes };
-            }
-            [] => return Self { state, text: requests, causes },
-            [one] => summarize(one),
-            [one, other] if summarize(one) != summarize(other) => format!("{}. {}", summarize(one), summarize(other)),
-            several => format!("{} things need attention", several.len()),
-        };
-
-        // Counts lag behind alarms, and lack the requests that had no valid token or no connection.
-        let is_critical = alarms.iter().any(|alarm| alarm.severity == Severity::Critical);
-        let may_harm = |it: &Alarm| matches!(it.code, Code::AccessRefused | Code::RequestsRefused | Code::AppFailing);
-        let text = match state {
-            State::Failing | State::Degraded => format!("{requests} {summary}."),
-            State::Ok | State::Notice if is_critical => format!("{summary}. Act now."),
-            State::Ok | State::Notice if alarms.iter().any(may_harm) => format!("{summary}."),
-            State::Ok | State::Notice => format!("{summary}. {requests}"),
-        };
-        Self { state: state.max(if is_critical { State::Failing } else { State::Degraded }), text, causes }
+        Verdict { causes: snapshot.map(|it| it.view.changes.clone()).unwrap_or_default(), ..evidence.verdict() }
     }
 }
 
-/// Whether requests have failed, although too few for a notice, as at a quiet site.
-fn has_recent_failures(snapshot: &Snapshot) -> bool {
-    let minute = snapshot.traffic.total(&Series::is_request, MINUTE_S);
-    minute.failures > 1.0 && minute.failed_share() >= NOTABLE_SHARE_MIN
+impl Judgement {
+    fn new(state: State, requests: impl Into<String>) -> Self {
+        Self { state, requests: requests.into(), has_failures: false, remark: None }
+    }
 }
 
-fn judge_requests(Snapshot { view, traffic, .. }: &Snapshot) -> (State, String) {
+impl Evidence<'_> {
+    fn verdict(&self) -> Verdict {
+        let Judgement { mut state, requests, has_failures, remark } = self.judge_requests();
+        let mut sentences = vec![requests];
+
+        if let Some(summary) = self.summarize_alarms() {
+            let is_critical = self.alarms.iter().any(|alarm| alarm.severity == Severity::Critical);
+            state = state.max(if is_critical { State::Failing } else { State::Degraded });
+            sentences.push(format!("{summary}."));
+        }
+        sentences.extend(remark.filter(|_| self.alarms.is_empty()).map(str::to_owned));
+        if let Some(crash) = self.crash {
+            state = state.max(State::Notice);
+            sentences.push(format!("{} has crashed within the last day.", crash.name));
+        }
+        if state == State::Ok && !has_failures {
+            sentences.push("All is well.".to_owned());
+        }
+
+        let text = sentences.join(" ");
+        Verdict { state, text, causes: Vec::new(), crash: self.crash.cloned(), all_drained: self.all_drained }
+    }
+
+    /// Counts lag behind alarms, and lack the requests that had no valid token or no connection. So they are believed
+    /// where they show failures, and otherwise only if nothing else speaks against them.
+    fn judge_requests(&self) -> Judgement {
+        let has = |code| self.alarms.iter().any(|alarm| alarm.code == code);
+        let unknown = || Judgement::new(State::Notice, "Whether requests succeed is not known yet.");
+        let counted = self.counts.clone().unwrap_or_else(unknown);
+        let instead = |state: State, text: &str| Judgement {
+            state: state.max(counted.state),
+            requests: text.to_owned(),
+            ..counted.clone()
+        };
+
+        if counted.state == State::Failing {
+            counted
+        } else if has(Code::NoQuorum) {
+            instead(State::Failing, "Requests fail, because too few machines are up.")
+        } else if let Some(machine) = self.uncounted_machine_that_refuses() {
+            instead(State::Failing, &format!("Requests fail on {machine}, whose counts do not arrive."))
+        } else if self.all_drained {
+            instead(
+                State::Failing,
+                "Requests through a load balancer fail, because every machine that is up is drained.",
+            )
+        } else if counted.has_failures {
+            counted
+        } else if has(Code::AccessRefused) || has(Code::RequestsRefused) {
+            instead(State::Degraded, "Some requests are refused.")
+        } else if has(Code::AppFailing) || self.alarms.iter().any(|alarm| alarm.severity == Severity::Critical) {
+            instead(State::Degraded, "Requests may fail.")
+        } else if self.uncounted.is_empty() {
+            counted
+        } else {
+            let known = counted.requests.trim_end_matches('.');
+            instead(State::Notice, &format!("{known}; the counts of {} are missing.", self.uncounted.join(", ")))
+        }
+    }
+
+    fn uncounted_machine_that_refuses(&self) -> Option<&str> {
+        let refusing = self.alarms.iter().filter(|alarm| alarm.code == Code::RequestsRefused);
+        let nodes = refusing.flat_map(|alarm| alarm.node.iter().chain(&alarm.also_on));
+        nodes.filter_map(|node| self.names.get(node)).map(String::as_str).find(|name| self.uncounted.contains(name))
+    }
+
+    fn summarize_alarms(&self) -> Option<String> {
+        let summarize = |alarm: &Alarm| {
+            let name = |node| self.names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}"));
+            alarm.code.summary(alarm.node.filter(|_| alarm.also_on.is_empty()).map(name).as_deref())
+        };
+
+        let roots = Vec::from_iter(self.alarms.iter().filter(|alarm| alarm.follows_from.is_none()));
+        Some(match roots.as_slice() {
+            [] => return None,
+            [one] => summarize(one),
+            [one, other] if summarize(one) != summarize(other) => format!("{}. {}", summarize(one), summarize(other)),
+            several => format!("{} things need attention", several.len()),
+        })
+    }
+}
+
+fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
     let minute = traffic.total(&Series::is_request, MINUTE_S);
     let step = traffic.total(&Series::is_request, STEP_S);
     let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
     let is_notable =
         step.failures > 0.0 && minute.failures >= NOTABLE_FAILURES_MIN && minute.failed_share() >= NOTABLE_SHARE_MIN;
-    let is_flood = view.changes.iter().all(|it| it.change == "floods");
+    // Too few for a notice, as at a quiet site.
+    let has_few_failures = minute.failures > 1.0 && minute.failed_share() >= NOTABLE_SHARE_MIN;
     let share =
         format!("{:.0} of {:.0} in the last minute ({})", minute.failures, minute.calls, minute.failed_percent());
 
     let worst = view.changes.iter().rev().max_by_key(|change| change.impact);
-    let impact = worst.map(|change| change.impact);
+    let impact = if is_sudden { Some(Impact::RequestsFail) } else { worst.map(|change| change.impact) };
+    let failing = |state, text: &str| Judgement { has_failures: true, ..Judgement::new(state, text) };
+    let requests = match impact {
+        Some(Impact::RequestsFail) if minute.failures > 0.0 => {
+            failing(State::Failing, &format!("Requests fail: {share}."))
+        }
+        Some(Impact::RequestsFail) => failing(State::Failing, "Requests have failed in the last minutes."),
+        Some(Impact::RequestsSlow) => failing(State::Degraded, "Requests are slow."),
+        _ if is_notable => failing(State::Notice, &format!("Some requests fail: {share}.")),
+        Some(Impact::ClientRefused) => failing(State::Notice, "Some requests of a client are refused."),
+        _ if has_few_failures => failing(State::Ok, &format!("Some requests failed: {share}.")),
+        _ if minute.calls > 0.0 => Judgement::new(State::Ok, "Requests succeed."),
+        _ => Judgement::new(State::Ok, "No request was counted in the last minute."),
+    };
+
     // The handler may survive the failure of a server or a bucket, and then no job or timer is involved.
     let is_of_background =
         worst.is_some_and(|it| !(it.series.kind == SERVER || it.series.is_nested()) || !it.effects.is_empty());
-
-    let (state, text) = match if is_sudden { Some(Impact::RequestsFail) } else { impact } {
-        Some(Impact::RequestsFail) if minute.failures > 0.0 => (State::Failing, &*format!("Requests fail: {share}.")),
-        Some(Impact::RequestsFail) => (State::Failing, "Requests have failed in the last minutes."),
-        Some(Impact::RequestsSlow) => (State::Degraded, "Requests are slow."),
+    let is_flood = view.changes.iter().all(|it| it.change == "floods");
+    let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_of_background => (State::Degraded, "Background work fails."),
         Some(Impact::WorkSlow) if is_of_background => (State::Degraded, "Background work is slow."),
         Some(Impact::WorkFails) => (State::Degraded, "Calls that the app makes fail."),
         Some(Impact::WorkSlow) => (State::Degraded, "Calls that the app makes are slow."),
-        _ if is_notable => (State::Notice, &*format!("Some requests fail: {share}.")),
-        Some(Impact::ClientRefused) => (State::Notice, "Some requests of a client are refused."),
-        Some(Impact::Changed) if is_flood => (State::Notice, "Requests are served, but many find nothing or conflict."),
+        Some(Impact::Changed) if is_flood => (State::Notice, "Many requests find nothing or conflict."),
         Some(Impact::Changed) => (State::Notice, "Traffic has changed."),
-        None if minute.failures > 0.0 => (State::Ok, &*format!("Some requests failed: {share}.")),
-        None if minute.calls > 0.0 => (State::Ok, "Requests succeed."),
-        None => (State::Ok, "No request was counted in the last minute."),
+        Some(Impact::RequestsFail | Impact::RequestsSlow | Impact::ClientRefused) | None => return requests,
     };
-    (state, text.to_owned())
+    Judgement { state: state.max(requests.state), remark: Some(remark), ..requests }
 }

@@ -68,25 +68,89 @@ pub(crate) fn exception_from_error(ctx: &Ctx<'_>, error: Error) -> Exception {
     Exception { thrown: ThrownError { message: error.to_string(), ..ThrownError::default() }, excused_status: None }
 }
 
-/// Extracts the class, message and stack of a thrown value. An app can throw any value, and its getters can throw
-/// again.
-pub(crate) fn exception_from_value<'js>(value: &Value<'js>) -> Exception {
-    let ctx = value.ctx();
-    let member =
-        |name: &str| value.as_object()?.get::<_, Option<Value<'js>>>(name).inspect_err(|_| drop(ctx.catch())).ok()?;
-    let text = |value: Option<Value<'js>>| {
-        let text = value.and_then(|value| Text::from_js(ctx, value).inspect_err(|_| drop(ctx.catch())).ok());
-        text.map(|text| wire::truncate(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
-    };
+/// An app can throw any value, and its getters can throw again.
+pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
+    let thrown =
+        ThrownError { causes: causes_of(value).iter().map(describe_thrown).collect(), ..describe_thrown(value) };
 
-    let message = text(member("message").or_else(|| Some(value.clone())));
-    let thrown = ThrownError { class: text(member("name")), message, stack: text(member("stack")), export: None };
-
-    let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
+    let status = member(value, "status").filter(|_| thrown.class == "RingfortError");
+    let status = status.and_then(|status| status.as_int()?.try_into().ok());
     // `method_failed` is not blamed on this call either, because the method's own process has already reported that
     // failure.
-    let is_excused = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";
+    let is_excused =
+        |status: &u16| [429, 503, 504, 507].contains(status) || text_of(member(value, "code")) == "method_failed";
     Exception { thrown, excused_status: status.filter(is_excused) }
+}
+
+fn describe_thrown(value: &Value<'_>) -> ThrownError {
+    let message = member(value, "message").map_or_else(|| describe_value(value), |message| text_of(Some(message)));
+    ThrownError {
+        class: text_of(member(value, "name")),
+        message,
+        stack: text_of(member(value, "stack")),
+        ..ThrownError::default()
+    }
+}
+
+/// Describes a value that is no error. The cost must not grow with its size, or it would hide the app's failure behind
+/// an exceeded limit.
+fn describe_value(value: &Value<'_>) -> String {
+    const MEMBERS_MAX: usize = 8;
+
+    let Some(object) = value.as_object().filter(|_| !value.is_function()) else { return text_of(Some(value.clone())) };
+    if let Some(length) = member(value, "length").and_then(|length| length.as_number()) {
+        return format!("a list of {length} items");
+    }
+
+    // The node reads the members from JSON, to tell reports apart.
+    let ctx = value.ctx();
+    let as_json = || -> Result<Option<rquickjs::String<'_>>> {
+        let summary = rquickjs::Object::new(ctx.clone())?;
+        for name in object.keys::<String>().take(MEMBERS_MAX) {
+            let name = name?;
+            match object.get::<_, Value<'_>>(&name)? {
+                member if member.is_object() => summary.set(name, "…")?,
+                member if member.is_number() || member.is_bool() || member.is_null() => summary.set(name, member)?,
+                member => summary.set(name, shorten(&text_of(Some(member))))?,
+            }
+        }
+        if summary.is_empty() { Ok(None) } else { ctx.json_stringify(summary) }
+    };
+    let json = as_json().inspect_err(|_| drop(ctx.catch())).ok().flatten();
+    text_of(Some(json.map_or_else(|| value.clone(), rquickjs::String::into_value)))
+}
+
+/// The node masks a secret that was cut only if an ellipsis follows it.
+fn shorten(text: &str) -> String {
+    const BYTES_MAX: usize = 200;
+
+    if text.len() <= BYTES_MAX { text.to_owned() } else { format!("{}…", wire::truncate(text, BYTES_MAX)) }
+}
+
+/// The nearest ones come first. The limit also ends a cycle.
+fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
+    const CAUSES_MAX: usize = 4;
+
+    let mut found = vec![error.clone()];
+    for position in 0..CAUSES_MAX {
+        let Some(error) = found.get(position).cloned() else { break };
+        found.extend(member(&error, "cause"));
+
+        let errors = member(&error, "errors").filter(|_| error.is_error());
+        found.extend((0..CAUSES_MAX).filter_map(|index| member(errors.as_ref()?, &index.to_string())));
+    }
+    found.into_iter().skip(1).take(CAUSES_MAX).collect()
+}
+
+fn member<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
+    value.as_object()?.get(name).inspect_err(|_| drop(value.ctx().catch())).ok()?
+}
+
+fn text_of(value: Option<Value<'_>>) -> String {
+    let Some(value) = value else { return String::new() };
+    let ctx = value.ctx().clone();
+    let text = Text::from_js(&ctx, value).inspect_err(|_| drop(ctx.catch()));
+    text.map(|text| wire::truncate(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
 }
 
 /// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the length of a request's

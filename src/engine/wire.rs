@@ -189,6 +189,8 @@ pub struct ThrownError {
     pub class: String,
     pub message: String,
     pub stack: String,
+    /// The chain of its `cause`, and the `errors` of an `AggregateError`. These have no causes of their own.
+    pub causes: Vec<ThrownError>,
     /// The name of the method or job export that threw. Only the node sets it.
     #[serde(skip)]
     pub export: Option<String>,

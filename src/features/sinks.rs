@@ -35,7 +35,7 @@ use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::rejection::{Reason, invalid_field};
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Applied, Command, State};
 use ringfort_proto::log::backlog::Backlog;
@@ -115,7 +115,7 @@ fn feeds_of(state: &State, sink: &Sink) -> Vec<Fed> {
 }
 
 fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
-    Reason::Invalid.because(format!("{field}: {why}")).into()
+    invalid_field(field, why).into()
 }
 
 /// Whether a caller may define sinks. A sink sends values out, so `operate` is not enough.

@@ -23,7 +23,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::rejection::{Reason, invalid_field};
 #[cfg(doc)]
 use ringfort_proto::log::sink::SITE;
 use ringfort_proto::site::Link;
@@ -110,5 +110,5 @@ fn unexpected() -> NodeError {
 }
 
 fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
-    Reason::Invalid.because(format!("{field}: {why}")).into()
+    invalid_field(field, why).into()
 }

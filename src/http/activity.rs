@@ -32,6 +32,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/presence/", "presence lookups", "bucket"),
     ("POST", "/v1/queue/{queue}/take", JOB_TAKES, "queue"),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
+    ("POST", "/v1/queue/{queue}/waiting", "orders for jobs", "queue"),
     ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", "queue"),
     ("POST", "/v1/queue/{queue}/", JOB_REPORTS, "queue"),
     ("POST", "/v1/queue/", JOB_PUTS, "queue"),

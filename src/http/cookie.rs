@@ -1,5 +1,5 @@
 //! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to this host, this
-//! path and TLS. On plain loopback, where all ports of a machine share cookies, its name includes the cluster id.
+//! path and TLS. All ports of a host share their cookies, so its name includes the cluster id.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
@@ -9,6 +9,8 @@ use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
 
 const FLOW_SUFFIX: &str = "-sign-on";
+/// Each tab that is at the provider has a cookie. A fixed number of names bounds the browser's `Cookie` header.
+const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
 /// The time for signing in at a provider.
 const FLOW_SECONDS: u64 = 600;
 
@@ -35,16 +37,25 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
 }
 
-/// `Set-Cookie` for a single sign-on that begins, or with `None` for its end.
+/// `Set-Cookie` for a single sign-on that begins.
 #[must_use]
-pub fn set_flow(flow: Option<&Flow>, secure: bool, cluster: ClusterId) -> HeaderValue {
-    let (value, max_age_s) = flow.map(|flow| (flow.to_cookie(), FLOW_SECONDS)).unwrap_or_default();
-    header_value(&(name(secure, cluster) + FLOW_SUFFIX), secure, &value, max_age_s)
+pub fn begin_flow(flow: &Flow, headers: &HeaderMap, secure: bool, cluster: ClusterId) -> HeaderValue {
+    let names = flow_names(secure, cluster);
+    let name = names.iter().find(|name| values(headers, name).next().is_none()).unwrap_or(&names[0]);
+    header_value(name, secure, &flow.to_cookie(), FLOW_SECONDS)
 }
 
+/// The single sign-on with this `state`, and the `Set-Cookie` that ends it.
 #[must_use]
-pub fn read_flow(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<Flow> {
-    Flow::of_cookie(read_named(headers, &(name(secure, cluster) + FLOW_SUFFIX))?)
+pub fn find_flow(state: &str, headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<(Flow, HeaderValue)> {
+    flow_names(secure, cluster).iter().find_map(|name| {
+        let flow = Flow::of_cookie(read_named(headers, name)?).filter(|flow| flow.state() == state)?;
+        Some((flow, header_value(name, secure, "", 0)))
+    })
+}
+
+fn flow_names(secure: bool, cluster: ClusterId) -> [String; FLOW_SLOTS.len()] {
+    FLOW_SLOTS.map(|slot| name(secure, cluster) + slot + FLOW_SUFFIX)
 }
 
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
@@ -59,7 +70,7 @@ fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> Header
 }
 
 fn name(secure: bool, cluster: ClusterId) -> String {
-    if secure { "__Host-ringfort".to_owned() } else { format!("ringfort-{cluster}") }
+    format!("{}ringfort-{cluster}", if secure { "__Host-" } else { "" })
 }
 
 fn rescue_name(secure: bool, cluster: ClusterId) -> String {
@@ -76,18 +87,22 @@ pub(super) fn read_rescue(headers: &HeaderMap, secure: bool, cluster: ClusterId)
 }
 
 fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let texts = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let pairs = texts.flat_map(|text| text.split(';')).filter_map(|pair| pair.trim().split_once('='));
-    let mut mine = pairs.filter(|(given, _)| *given == name).map(|(_, value)| value);
+    let mut mine = values(headers, name);
     let secret = mine.next()?;
     mine.next().is_none().then_some(secret)
+}
+
+/// The values of the cookies with this name. Other programs' cookies in the same header may have any bytes.
+pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'h str> {
+    let pairs = headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    pairs.filter_map(move |pair| str::from_utf8(pair.trim_ascii()).ok()?.strip_prefix(name)?.strip_prefix('='))
 }
 
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, header};
 
-    use super::{clear, read, set};
+    use super::{Flow, begin_flow, clear, find_flow, read, set};
     use ringfort_admin::access::session::Session;
     use ringfort_base::id::ClusterId;
     use ringfort_base::redact::Redacted;
@@ -103,7 +118,8 @@ mod tests {
             expires: WallTime::from_millis(1),
         };
         let secure = set(&session, true, CLUSTER);
-        let expected = "__Host-ringfort=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure";
+        let expected =
+            format!("__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure");
         assert_eq!(secure.to_str().unwrap(), expected);
         let plain = set(&session, false, CLUSTER);
         let text = plain.to_str().unwrap();
@@ -111,8 +127,25 @@ mod tests {
             text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")) && text.ends_with("; SameSite=Strict"),
             "{text}"
         );
-        assert!(clear(true, CLUSTER).to_str().unwrap().starts_with("__Host-ringfort=; Max-Age=0; Path=/; "));
+        let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
+        assert!(clear(true, CLUSTER).to_str().unwrap().starts_with(&cleared));
         assert!(!format!("{secure:?}").contains("s-3_x"));
+    }
+
+    #[test]
+    fn two_tabs_sign_on_at_once() {
+        let mut headers = HeaderMap::new();
+        let flows = ["/first", "/second"].map(|next| Flow::new("https://console", next).unwrap());
+        for flow in &flows {
+            let set = begin_flow(flow, &headers, true, CLUSTER);
+            let (pair, _) = set.to_str().unwrap().split_once(';').unwrap();
+            headers.append(header::COOKIE, pair.parse().unwrap());
+        }
+
+        for flow in &flows {
+            assert_eq!(find_flow(&flow.state(), &headers, true, CLUSTER).unwrap().0.next, flow.next);
+        }
+        assert!(find_flow("other", &headers, true, CLUSTER).is_none());
     }
 
     #[test]
@@ -120,17 +153,19 @@ mod tests {
         let read = |lines: &[&str], secure| {
             let mut headers = HeaderMap::new();
             for line in lines {
-                headers.append(header::COOKIE, HeaderValue::from_str(line).unwrap());
+                headers.append(header::COOKIE, HeaderValue::from_bytes(line.as_bytes()).unwrap());
             }
             read(&headers, secure, CLUSTER).map(str::to_owned)
         };
         let mine = format!("ringfort-{CLUSTER}=b");
-        assert_eq!(read(&["a=1; __Host-ringfort=x=y ; c"], true), Some("x=y".to_owned()));
+        let secure = format!("__Host-ringfort-{CLUSTER}=x=y");
+        let of_another_cluster = format!("__Host-ringfort-{}=z", ClusterId(8));
+        assert_eq!(read(&[&format!("city=Köln; {secure} ; c; {of_another_cluster}")], true), Some("x=y".to_owned()));
         assert_eq!(read(&["a=1", &mine], false), Some("b".to_owned()));
-        assert_eq!(read(&[&mine], true), None);
-        assert_eq!(read(&["__Host-ringfort=x"], false), None, "it would not have come over plain HTTP");
-        assert_eq!(read(&["__Host-ringfort=x; __Host-ringfort=y"], true), None);
-        assert_eq!(read(&["__Host-ringfort=x", "__Host-ringfort=y"], true), None);
+        assert_eq!(read(&[&mine, &of_another_cluster], true), None);
+        assert_eq!(read(&[&secure], false), None, "it would not have come over plain HTTP");
+        assert_eq!(read(&[&format!("{secure}; {secure}")], true), None);
+        assert_eq!(read(&[&secure, &secure], true), None);
         assert_eq!(read(&[], true), None);
     }
 }

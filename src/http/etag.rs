@@ -2,6 +2,14 @@
 
 use axum::http::{HeaderMap, header};
 
+/// Whether `If-Match` is given and names only other versions; compared strongly (RFC 9110 §13.1.1).
+#[must_use]
+pub fn is_excluded(request: &HeaderMap, etag: &[u8]) -> bool {
+    let lists = request.get_all(header::IF_MATCH).iter();
+    let mut wanted = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
+    request.contains_key(header::IF_MATCH) && !wanted.any(|wanted| wanted == b"*" || wanted == etag)
+}
+
 /// Whether `If-None-Match`, a list or `*`, names this ETag; compared weakly (RFC 9110 §13.1.2).
 #[must_use]
 pub fn is_known(request: &HeaderMap, etag: &[u8]) -> bool {

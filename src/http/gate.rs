@@ -199,6 +199,11 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
 
     let is_local_scrape = route.need == Need::Metrics && peer::is_local(request);
     let need = if is_local_scrape { Need::Nothing } else { route.need };
+    // Behind a load balancer, the session may have begun at another node a moment ago.
+    if need != Need::Nothing && has_unknown_session(node, request, peer) {
+        node.control.catch_up_if_possible().await;
+    }
+
     let caller = loop {
         let problem = match identify(node, request, peer, need) {
             Err(problem) if is_rate_limited(&problem) => problem,
@@ -279,6 +284,14 @@ fn steer_to_other_nodes(node: &Node, from: Option<IpAddr>, lists_nodes: bool, re
     {
         response.headers_mut().insert(NODES_HEADER, value);
     }
+}
+
+fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bool {
+    let headers = request.headers();
+    headers.contains_key(header::COOKIE)
+        && !headers.contains_key(header::AUTHORIZATION)
+        && cookie::read(headers, peer::is_secure(peer, headers), node.cluster.who.cluster)
+            .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
 }
 
 /// Authenticates the caller. A modifying request from a browser session or to a public route must also pass the CSRF

@@ -4,6 +4,7 @@
 pub mod activity;
 pub mod admission;
 pub mod answer;
+pub mod attachment;
 pub mod body;
 pub mod change_stream;
 pub mod connection;

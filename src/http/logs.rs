@@ -1,7 +1,7 @@
 //! Parses the URL query that filters the log, for both the API and the console.
 
 use crate::problem::Problem;
-use crate::query::Query;
+use crate::query::{Query, bad_parameter};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
 use ringfort_base::time::WallTime;
@@ -24,11 +24,12 @@ pub fn read_by(
     named: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
 ) -> Result<LogQuery, Problem> {
     let given = |name: &'static str| Ok::<_, Problem>(query.text(name)?.filter(|text| !text.is_empty()));
-    let bad = |name: &str, form: &str| Problem::bad_request("bad_parameter", format!("`{name}` is {form}"));
-    let level = given("level")?
-        .map(|level| Level::parse(level).ok_or_else(|| bad("level", "one of error, warn, info, debug and trace")));
+    let level = given("level")?.map(|level| {
+        Level::parse(level).ok_or_else(|| bad_parameter("level", "one of error, warn, info, debug and trace"))
+    });
     let cursor = |name: &'static str| {
-        let cursor = given(name)?.map(|text| Key::parse(text).ok_or_else(|| bad(name, "the `next` of a page before")));
+        let cursor =
+            given(name)?.map(|text| Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before")));
         cursor.transpose()
     };
     let owned = |text: Option<&str>| text.map(str::to_owned);
@@ -47,7 +48,7 @@ pub fn read_by(
     }
     let lines_max = query.number::<usize>("limit")?.unwrap_or(LOG_PAGE_LINES);
     if !(1..=LOG_PAGE_LINES_MAX).contains(&lines_max) {
-        return Err(bad("limit", &format!("1 to {LOG_PAGE_LINES_MAX}")));
+        return Err(bad_parameter("limit", format!("1 to {LOG_PAGE_LINES_MAX}")));
     }
     Ok(LogQuery { node: named(given("node")?)?, search, after, before, lines_max })
 }
@@ -60,13 +61,13 @@ pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem
     let me = &node.cluster.who;
     let is_me = me.node.to_string() == named || me.name == named;
     let found = by_name.map(|(id, _)| *id).or(is_me.then_some(me.node));
-    let unknown = || Problem::bad_request("bad_parameter", "`node` is a node's number or name, or all");
+    let unknown = || bad_parameter("node", "a node's number or name, or all");
     found.map(Some).ok_or_else(unknown)
 }
 
 /// Parses a parameter that is a time or an age.
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
-    let bad = || Problem::bad_request("bad_parameter", format!("`{name}` is {FORMS_OR_AGO}"));
+    let bad = || bad_parameter(name, FORMS_OR_AGO);
     let given = query.text(name)?.filter(|text| !text.is_empty());
     given.map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad)).transpose()
 }

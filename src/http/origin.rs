@@ -24,7 +24,8 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
 
 /// Whether the browser reports that a page of another origin has sent the request. The app's pages are such an origin,
 /// and `SameSite` does not keep the session cookie from their requests.
-pub(super) fn is_foreign(headers: &HeaderMap) -> bool {
+#[must_use]
+pub fn is_foreign(headers: &HeaderMap) -> bool {
     headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "same-origin" && site != "none")
 }
 

@@ -10,7 +10,7 @@ use ringfort_proto::app::turn;
 use ringfort_proto::kv::map::patch::Fault;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use ringfort_admin::access::session::SignInError;
 use ringfort_base::{codec, rng, schema};
@@ -42,8 +42,10 @@ pub struct Problem {
     pub outcome: Option<&'static str>,
     /// Seconds after which a retry makes sense.
     pub retry_after_s: Option<u32>,
-    /// Further members of the document (RFC 9457 §3.2).
-    pub members: Map<String, Value>,
+    /// Further members of the document (RFC 9457 §3.2). Boxed, because most handlers return this type.
+    pub members: Option<Box<Map<String, Value>>>,
+    /// The parameter or field of the request that is at fault. The console shows the detail beside it.
+    pub field: Option<Box<str>>,
 }
 
 /// Every refusal has this form.
@@ -89,7 +91,8 @@ impl Problem {
             reason,
             outcome: None,
             retry_after_s: None,
-            members: Map::new(),
+            members: None,
+            field: None,
         }
     }
 
@@ -121,12 +124,17 @@ impl Problem {
     #[must_use]
     pub fn with_members(self, members: Value) -> Self {
         let Value::Object(members) = members else { return self };
-        Self { members, ..self }
+        Self { members: Some(Box::new(members)), ..self }
+    }
+
+    #[must_use]
+    pub fn in_field(self, field: &str) -> Self {
+        Self { field: Some(field.into()), ..self }
     }
 
     #[must_use]
     pub fn document(&self, request_id: &str) -> Value {
-        serde_json::json!(ProblemDocument {
+        json!(ProblemDocument {
             r#type: format!("urn:ringfort:problem:{}", self.code),
             title: title(self.status).to_owned(),
             status: self.status.as_u16(),
@@ -134,7 +142,7 @@ impl Problem {
             detail: self.detail.clone(),
             request_id: request_id.to_owned(),
             outcome: self.outcome.map(str::to_owned),
-            members: self.members.clone(),
+            members: self.members.as_deref().cloned().unwrap_or_default(),
         })
     }
 }
@@ -202,7 +210,27 @@ fn of_object(error: &ObjectError, detail: String) -> Problem {
 
 impl From<NodeError> for Problem {
     fn from(error: NodeError) -> Self {
-        Self { reason: error.reason_for_support().map(Cow::Owned), ..Self::of_error(error) }
+        let reason = error.reason_for_support().map(Cow::Owned);
+        Self { reason, field: field_at_fault(&error).map(Box::from), ..Self::of_error(error) }
+    }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "few errors are about one field")]
+fn field_at_fault(error: &NodeError) -> Option<&str> {
+    let refused = match error {
+        NodeError::OutOfRange { field, .. } => return Some(field),
+        NodeError::BadKey(KeyError::TooLong { .. } | KeyError::Empty) => return Some("key"),
+        NodeError::NoSuchBucket { .. } => return Some("bucket"),
+        NodeError::Control(refused) => refused,
+        _ => return None,
+    };
+
+    match refused {
+        Refused::OutOfRange(range) => Some(range.field),
+        Refused::BadName(_) | Refused::Taken { .. } | Refused::Task(TaskError::NameTaken(_)) => Some("name"),
+        Refused::Task(TaskError::Invalid { field, .. }) => Some(field),
+        Refused::Rejected { field, .. } => field.as_deref(),
+        _ => None,
     }
 }
 
@@ -290,10 +318,9 @@ impl From<SignInError> for Problem {
         let detail = error.to_string();
         match error {
             // Not 401, because the password is not a credential of the request itself.
-            SignInError::Wrong | SignInError::WrongCurrent => {
-                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail)
-            }
-            SignInError::WrongCode => Self::new(StatusCode::FORBIDDEN, "wrong_code", detail),
+            SignInError::Wrong => Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("password"),
+            SignInError::WrongCurrent => Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("current"),
+            SignInError::WrongCode => Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).in_field("code"),
             SignInError::Refused(_) => Self::new(StatusCode::FORBIDDEN, "sign_on_refused", detail),
             SignInError::ProviderFails => Self::new(StatusCode::BAD_GATEWAY, "provider_fails", detail),
             SignInError::TooMany { retry_after_s } => {
@@ -381,8 +408,7 @@ fn of_task(error: &TaskError, detail: String) -> Problem {
         TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
         TaskError::LifeOver(_) => (StatusCode::CONFLICT, "life_over"),
         TaskError::Fenced { latest, .. } => {
-            let members = Map::from_iter([("fence".to_owned(), (*latest).into())]);
-            return Problem { members, ..Problem::new(StatusCode::CONFLICT, "fenced", detail) };
+            return Problem::new(StatusCode::CONFLICT, "fenced", detail).with_members(json!({ "fence": latest }));
         }
     };
     Problem::new(status, code, detail)

@@ -51,10 +51,7 @@ impl Query {
 
     /// Fails with a 400 if the value is not UTF-8.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Problem> {
-        self.bytes(name)
-            .map(std::str::from_utf8)
-            .transpose()
-            .map_err(|_invalid| Problem::bad_request("bad_parameter", format!("`{name}` is not UTF-8")))
+        self.bytes(name).map(std::str::from_utf8).transpose().map_err(|_invalid| bad_parameter(name, "not UTF-8"))
     }
 
     /// A parameter that is `true` or `false`. A missing one is false, and anything else is a 400.
@@ -62,19 +59,14 @@ impl Query {
         match self.text(name)? {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Problem::bad_request("bad_parameter", format!("`{name}` is true or false"))),
+            Some(_) => Err(bad_parameter(name, "true or false")),
         }
     }
 
     /// Fails with a 400 if the value is not a number within the type's range.
     pub fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
-            let bad = || {
-                Problem::bad_request(
-                    "bad_parameter",
-                    format!("`{name}` is `{}`, not a number in range", text.escape_default()),
-                )
-            };
+            let bad = || bad_parameter(name, format!("`{}`, not a number in range", text.escape_default()));
             text.parse().map_err(|_invalid| bad())
         };
         self.text(name)?.map(parse).transpose()
@@ -85,6 +77,16 @@ impl Query {
         let parse = |text: &str| ttl_ms(name, text);
         self.text(name)?.map(parse).transpose()
     }
+}
+
+/// The refusal of a parameter. `is` completes the sentence "`name` is".
+#[must_use]
+pub fn bad_parameter(name: &str, is: impl std::fmt::Display) -> Problem {
+    Problem::bad_request("bad_parameter", format!("`{name}` is {is}")).in_field(name)
+}
+
+fn out_of_range(name: &str, why: &str) -> Problem {
+    Problem::unprocessable("out_of_range", format!("{name}: {why}; nothing was changed")).in_field(name)
 }
 
 /// One parameter's bytes, without validating the others.
@@ -100,17 +102,14 @@ fn decode(value: &str) -> Result<Vec<u8>, Problem> {
 
 /// Fails with a 422 if a duration is given and invalid.
 pub fn duration_ms(name: &str, text: Option<&str>) -> Result<Option<u64>, Problem> {
-    let invalid = |why| Problem::unprocessable("out_of_range", format!("{name}: {why}; nothing was changed"));
-    text.map(units::parse_duration_ms).transpose().map_err(invalid)
+    text.map(units::parse_duration_ms).transpose().map_err(|why| out_of_range(name, &why))
 }
 
 /// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.
 pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
-    let out_of_range =
-        |reason: String| Problem::unprocessable("out_of_range", format!("{name}: {reason}; nothing was changed"));
     match units::parse_duration_ms(text) {
         Ok(ms) if (1..=TTL_MS_MAX).contains(&ms) => Ok(ms),
-        Ok(_) => Err(out_of_range(format!("`{text}` is not between 1ms and 3660d"))),
-        Err(reason) => Err(out_of_range(reason)),
+        Ok(_) => Err(out_of_range(name, &format!("`{text}` is not between 1ms and 3660d"))),
+        Err(reason) => Err(out_of_range(name, &reason)),
     }
 }

@@ -41,6 +41,7 @@ use ringfort_base::limits::{
     OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
+use ringfort_base::socket_path::SocketPath;
 use ringfort_base::{open_files, pulse, time};
 use ringfort_node::Node;
 use ringfort_observe::alarm::rejections::{Fault, Rejection};
@@ -160,9 +161,11 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
         // it.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
     }
+
+    let address = SocketPath::new(path)?;
     match std::fs::symlink_metadata(path) {
         // A socket that nobody listens on was left by a process that is gone; anything else is not ours to remove.
-        Ok(there) if there.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(path) {
+        Ok(there) if there.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(&address) {
             Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
             Ok(_) | Err(_) => return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there")),
         },
@@ -170,7 +173,7 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let listener = UnixListener::bind(path)?;
+    let listener = UnixListener::bind(&address)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
     Ok(listener)
 }

@@ -18,7 +18,11 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 impl Hub {
     /// Uploads a bundle that this machine keeps.
     pub async fn send(self: &Arc<Self>, caller: &Caller, request: &str, bundle: &str) -> Result<(), NodeError> {
-        self.upload(caller, request, self.bundles.get(bundle)?, RequestStatus::Sent).await?;
+        let bundle = self.bundles.get(bundle)?;
+        // The vendor may have withdrawn the request since the last check-in. If the hub is down, the upload says so.
+        let _unreachable = Box::pin(self.refresh(&self.configuration.now())).await;
+
+        self.upload(caller, request, bundle, RequestStatus::Sent).await?;
         self.report_decision();
         Ok(())
     }

@@ -60,6 +60,7 @@ use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
+use ringfort_diagnostics::verdict::Verdicts;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
@@ -281,7 +282,8 @@ pub(crate) fn assemble(
         ring.clone(),
         alarms.clone(),
     ));
-    let trends = Arc::new(Trends::new(runtime, subsystems.clone(), timeline.clone()));
+    let trends = Arc::new(Trends::new(runtime, subsystems.clone(), timeline.clone(), crash_reports.clone()));
+    let verdicts = Arc::new(Verdicts::new(runtime, alarms.clone(), trends.clone()));
     let summaries = Arc::new(Summaries::new(
         runtime,
         membership.clone(),
@@ -292,7 +294,7 @@ pub(crate) fn assemble(
         availability.clone(),
         crash_reports.clone(),
         alarms.clone(),
-        trends.clone(),
+        verdicts.clone(),
     ));
     let bundles = Arc::new(Bundles::new(
         runtime,
@@ -341,6 +343,7 @@ pub(crate) fn assemble(
         telemetry: runtime.telemetry.clone(),
         outcomes: runtime.outcomes.clone(),
         trends,
+        verdicts,
         stopping: runtime.stopping.clone(),
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),

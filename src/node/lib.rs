@@ -59,6 +59,7 @@ use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
+use ringfort_diagnostics::verdict::Verdicts;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
@@ -198,6 +199,7 @@ pub struct Parts {
     pub skew: Arc<Skew>,
     pub trials: Arc<Trials>,
     pub trends: Arc<Trends>,
+    pub verdicts: Arc<Verdicts>,
     pub trust: Arc<TrustService>,
     pub contacts: Arc<Contacts>,
     pub sign_on: Arc<SignOn>,

@@ -489,7 +489,13 @@ pub enum Refused {
     #[error("{0}; nothing was changed")]
     Level(String),
     #[error("{text}; nothing was changed")]
-    Rejected { reason: Reason, text: String },
+    Rejected {
+        reason: Reason,
+        text: String,
+        /// The input that is at fault. Only the node that found the fault knows it.
+        #[serde(skip)]
+        field: Option<Box<str>>,
+    },
 }
 
 /// Precedes the buckets and key prefixes of a limited token, which end its audit text.

@@ -289,18 +289,14 @@ fn describe_may_return(name: &str, why: MayReturn) -> String {
 
 /// The advice for a node that should not be removed yet.
 fn removal_advice(name: &str, why: MayReturn) -> String {
+    const IF_GONE: &str = "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
+
     match why {
         MayReturn::IsUp | MayReturn::Restarts => {
-            format!(
-                "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if it never \
-                 comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
-                 `\"gone_for_good\": true`"
-            )
+            format!("wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}")
         }
         MayReturn::WasThere { .. } | MayReturn::TooEarly { .. } => format!(
-            "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that it \
-             never comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
-             `\"gone_for_good\": true`"
+            "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {IF_GONE}"
         ),
     }
 }

@@ -136,6 +136,12 @@ impl Crashes {
         self.find(&|_any| true, None)
     }
 
+    /// The readable reports that were made since then. It opens no older file.
+    pub fn made_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
+        let recent = self.names(REPORT)?.into_iter().filter(|id| id.made_ms() >= since_ms);
+        Ok(recent.filter_map(|id| Some(self.read(&id).ok()??.short())).collect())
+    }
+
     /// The reports that `takes` accepts, searched from the newest until the deadline.
     pub fn find(&self, takes: &dyn Fn(&Report) -> bool, deadline: Option<Instant>) -> io::Result<Listing> {
         let mut listing = Listing::default();

@@ -73,8 +73,10 @@ mod browser {
     mod fields;
     mod files;
     mod first;
+    mod forms;
     mod https_proxy;
     mod hub;
+    mod live;
     mod pages;
     mod people;
     mod queues;
@@ -145,6 +147,7 @@ mod console {
     mod pages;
     mod tables;
     mod unchanged;
+    mod verdict;
 }
 
 /// How failures are detected, explained and reported.

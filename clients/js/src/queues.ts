@@ -54,6 +54,17 @@ export interface Counts {
   oldest: Date | undefined;
 }
 
+export interface WaitingJob<T = unknown> {
+  id: string;
+  group: string | undefined;
+  value: T;
+  state: "ready" | "running" | "delayed";
+  /** The error of its last try. */
+  error: string | undefined;
+  /** The end of its delay, lease or back-off. */
+  until: Date | undefined;
+}
+
 export interface DeadJob<T = unknown> {
   id: string;
   group: string | undefined;
@@ -185,6 +196,30 @@ export class Queue<T = unknown> {
     const read = jsonWith<Omit<Counts, "oldest"> & { oldest: string | null }>("displaced");
     const { ready, running, delayed, dead, displaced, oldest } = (await this.#nodes.send(request, read)).body;
     return { ready, running, delayed, dead, displaced, oldest: oldest ? new Date(oldest) : undefined };
+  }
+
+  /** The jobs that are not dead. The group that must wait longest comes first. Pages are read as you iterate. */
+  async *waiting(): AsyncGenerator<WaitingJob<T>> {
+    type Listed = Row & Omit<WaitingJob, "until"> & { until?: string };
+    for await (const [row] of rowsOf<Listed>(this.#nodes, {
+      segments: ["queue", this.name, "waiting"],
+      query: {},
+      member: "jobs",
+    })) {
+      yield {
+        id: row.id,
+        group: row.group ?? undefined,
+        value: (await valueIn(row)) as T,
+        state: row.state,
+        error: row.error,
+        until: row.until ? new Date(row.until) : undefined,
+      };
+    }
+  }
+
+  /** Ends the back-off or delay of waiting jobs, and returns how many had one. */
+  async retryNow(which: Selection): Promise<number> {
+    return (await this.#order(["waiting", "retry"], which)).jobs;
   }
 
   /** The latest deaths first. Pages are read as you iterate. */

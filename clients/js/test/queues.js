@@ -109,6 +109,11 @@ export const cases = {
       [await queue.retry({ id: dead[0].id }), await queue.drop({ all: true }), await queue.cancel({ group })],
       [{ jobs: 1, left: 0 }, 1, 1],
     );
+
+    await queue.put("later", { group, delay: 3_600_000 });
+    const [waiting] = await all(queue.waiting());
+    same([waiting.group, waiting.value, waiting.state], [group, "later", "delayed"]);
+    same([await queue.retryNow({ id: waiting.id }), await queue.retryNow({ group })], [1, 0]);
   },
 
   async "queues: an unreadable answer is no success and no empty queue"(setup) {

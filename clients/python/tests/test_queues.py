@@ -146,6 +146,14 @@ class QueuesTest(ClusterCase):
         self.assertEqual([job.error[:17] for job in queue.dead()], ["no", "OSError: \\udcff\0😀"])
         self.assertEqual((queue.retry(ids[0]), queue.drop(all=True), queue.cancel(group="g")), ((1, 0), 1, 1))
 
+    def test_a_waiting_job_is_listed_and_retried(self):
+        queue = self.queue("waiting")
+        id = queue.put({"open": 7}, group="g", delay=3600)
+        [job] = queue.waiting()
+        self.assertEqual((job.id, job.group, job.value, job.state), (id, "g", {"open": 7}, "delayed"))
+        self.assertEqual((queue.retry_now(id), queue.retry_now(group="g")), (1, 0))
+        self.assertEqual([job.state for job in queue.waiting()], ["ready"])
+
     def test_a_busy_worker_needs_fewer_takes_than_jobs_and_keeps_their_order(self):
         for name, group in ("busy-any", None), ("busy-one", "a/b +é"):
             queue, relay, stop, seen = self.queue(name), Relay(self.urls[0]), threading.Event(), []

@@ -48,6 +48,15 @@ pub(crate) fn routes() -> Routes {
                     with_error_responses(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
                         .with_parameters(&[GROUP.required()])
                 }),
+            Route::get("/v1/queue/{queue}/waiting", Need::ReadData, "List jobs that are not dead", list_waiting_jobs)
+                .touching(Touches::Bucket)
+                .described(|| {
+                    with_error_responses(describe::ok::<Jobs>("A page, the groups that must wait longest first"))
+                        .with_parameters(PAGE_PARAMETERS)
+                }),
+            command_endpoint("/v1/queue/{queue}/waiting/retry", "End the delay of jobs", |node, caller, request| {
+                run_job_command(node, caller, request, JobCommand::RetryNow)
+            }),
             Route::get("/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", list_dead_jobs)
                 .touching(Touches::Bucket)
                 .described(|| {
@@ -94,6 +103,13 @@ async fn list_jobs(
     check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
     Ok(Json(node.queues.list_group_jobs(&*node.queues.by_name(&name).await?, group).await?))
+}
+
+async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
+    let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
+    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
+    Ok(Json(node.queues.list_waiting_jobs(&queue, query.text("after")?, limit).await?))
 }
 
 async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {

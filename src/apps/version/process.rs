@@ -455,11 +455,7 @@ impl Process {
                 self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
             }
             ToNode::Responded { call, status, content } => self.handle_response(call, status, content),
-            ToNode::Failed { call, cause, thrown } => {
-                let [class, message, stack] =
-                    [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
-                self.fail_call(call, cause, ThrownError { class, message, stack, ..thrown });
-            }
+            ToNode::Failed { call, cause, thrown } => self.fail_call(call, cause, self.without_secrets(&thrown)),
             ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
             ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
@@ -487,6 +483,12 @@ impl Process {
             open.record_obstacle(obstacle.clone());
         }
         self.finish_call(call, Err(CallError::Store { status }));
+    }
+
+    fn without_secrets(&self, thrown: &ThrownError) -> ThrownError {
+        let [class, message, stack] = [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
+        let causes = thrown.causes.iter().map(|cause| self.without_secrets(cause)).collect();
+        ThrownError { class, message, stack, causes, export: None }
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {

@@ -47,9 +47,10 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
     }
 
     match (reports.len(), reports.iter().filter(|report| report.failure.is_some()).count()) {
-        (0, _) if filter.is_empty() => {
-            Err(Failure::new(Exit::NoInput, format!("{} has no file *.test.js or *.test.ts", dir.display())))
-        }
+        (0, _) if filter.is_empty() => Err(Failure::new(
+            Exit::NoInput,
+            format!("{} has no file *.test.js or *.test.ts with tests for Ringfort", dir.display()),
+        )),
         (0, _) => Err(Failure::new(Exit::NoInput, format!("no test has `{filter}` in its name"))),
         (all, 0) => {
             output::note(format_args!("{all} of {all} tests passed"));
@@ -65,6 +66,11 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
     let mut reports = Vec::new();
 
     for path in find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))? {
+        if is_of_another_runner(&dir.join(&path)).map_err(|error| Failure::io(path.display(), &error))? {
+            output::note(format_args!("skipped {}: it is for another test runner", path.display()));
+            continue;
+        }
+
         let path = path.to_string_lossy();
         let file = Arc::new(pack::build_test(dir, &path)?);
         let names =
@@ -98,6 +104,19 @@ async fn run_one(dir: &Path, app: &Arc<Package>, file: &Arc<Package>, name: &str
     let LogView { lines, .. } = site.node.owner.get("/v1/app/logs").await?;
     result.log.extend(lines.iter().map(|line| format!("app {}: {}", line.level, line.text)));
     Ok(result)
+}
+
+/// The files of Vitest, Jest and Node have the same suffixes, but register their tests by calls. They cannot be loaded
+/// to find that out, because they import their runner.
+fn is_of_another_runner(path: &Path) -> io::Result<bool> {
+    // Without the zero bytes, a file in UTF-16 is taken too, and gets the error that names its encoding.
+    let code = String::from_utf8_lossy(&std::fs::read(path)?).replace('\0', "");
+    let registers_test = |line: &str| {
+        let callee = line.split(['(', '.']).next().unwrap_or_default();
+        ["describe", "it", "test", "suite"].contains(&callee) && callee.len() < line.len()
+    };
+    let is_entry = |line: &str| line.starts_with("export default");
+    Ok(code.lines().any(registers_test) && !code.lines().any(is_entry))
 }
 
 /// Finds test files recursively. The returned paths are relative to `root`, and sorted.

@@ -8,6 +8,7 @@ use axum::http::Uri;
 
 use crate::page::{self, Answer, Page, Section, Visit};
 use ringfort_apps::log::{Cursor, Line};
+use ringfort_base::search::Phrase;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_runtime::cluster::questions::Unanswered;
@@ -20,6 +21,7 @@ struct LogPage {
     page: Page,
     search: String,
     rows: Vec<Row>,
+    is_cut: bool,
     unanswered: Vec<Unanswered>,
 }
 
@@ -45,13 +47,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Query::parse(&uri, &["text"])?.text("text")?.unwrap_or_default().to_owned();
     let log = node.app.log(Cursor::new()).await;
 
-    let needle = search.trim().to_lowercase();
-    let found = log.lines.into_iter().rev().filter(|line| line.text.to_lowercase().contains(&needle));
+    let phrase = Phrase::new(&search);
+    let found = log.lines.into_iter().rev().filter(|line| phrase.is_in(&line.text));
     let mut rows = group(found);
+    let is_cut = rows.len() > ROWS_SHOWN_MAX;
     rows.truncate(ROWS_SHOWN_MAX);
 
     let page = Page::new(&node, &visit, Section::App, "Log of the app");
-    page::render(&LogPage { page, search, rows, unanswered: log.unanswered })
+    page::render(&LogPage { page, search, rows, is_cut, unanswered: log.unanswered })
 }
 
 /// Merges equal warnings and errors of one version. Other lines stay apart, because their order is what they show.

@@ -1,16 +1,16 @@
 //! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists the objects.
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 use serde_json::Value;
 
+use crate::advice;
 use crate::data;
+use crate::form;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
-use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::alarms::RaisedAlarm;
 use ringfort_apps::objects::list::ListedObject;
 use ringfort_apps::objects::view::ObjectView;
@@ -38,7 +38,8 @@ struct ObjectsPage {
     first_url: Option<String>,
     next_url: Option<String>,
     result: Option<String>,
-    wrong: String,
+    /// Why the object or the list cannot be shown.
+    failure: Option<String>,
 }
 
 fn indented(json: &str) -> String {
@@ -50,6 +51,23 @@ fn link(class: &str, id: &str) -> String {
 }
 
 impl ObjectsPage {
+    /// `form` names the class, and the object or the start of the listed ids.
+    fn new(node: &Node, visit: &Visit, form: Form) -> Self {
+        Self {
+            page: Page::new(node, visit, Section::App, "Objects"),
+            form,
+            classes: node.objects.classes(),
+            object: None,
+            raised: Vec::new(),
+            class: String::new(),
+            rows: None,
+            first_url: None,
+            next_url: None,
+            result: None,
+            failure: None,
+        }
+    }
+
     async fn add_list(&mut self, node: &Node) -> Result<(), NodeError> {
         let [class, prefix, after] = ["class", "prefix", "after"].map(|name| self.form.text(name));
         let Some(first_class) = self.classes.first() else { return Ok(()) };
@@ -66,59 +84,36 @@ impl ObjectsPage {
     }
 }
 
-async fn render(node: &Node, visit: &Visit, form: Form, called: Result<Option<String>, NodeError>) -> Answer {
-    let page = Page::new(node, visit, Section::App, "Objects");
-    let mut shown = ObjectsPage {
-        page,
-        form,
-        classes: node.objects.classes(),
-        object: None,
-        raised: Vec::new(),
-        class: String::new(),
-        rows: None,
-        first_url: None,
-        next_url: None,
-        result: None,
-        wrong: String::new(),
-    };
-
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let mut shown = ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
     let found = match shown.form.text("id") {
-        "" => shown.add_list(node).await,
+        "" => shown.add_list(&node).await,
         id => node.objects.view(&visit.caller, shown.form.text("class"), id).await.map(|it| shown.object = Some(it)),
     };
 
-    let problem = match called {
-        // Ignore a failed lookup, because the call may have removed the object.
-        Ok(Some(result)) => {
-            shown.result = Some(result);
-            None
-        }
-        Ok(None) => found.err().map(Problem::from),
-        Err(error) => Some(error.into()),
-    };
-    shown.wrong = problem.as_ref().map(|problem| show::sentence(&problem.detail)).unwrap_or_default();
-    page::render_or_refuse(problem.as_ref(), &shown)
+    // The page stays usable, because a call creates a missing object.
+    let Err(problem) = found.map_err(Problem::from) else { return page::render(&shown) };
+    page::render_refused(&problem, &ObjectsPage { failure: Some(advice::sentence(&problem.detail)), ..shown })
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    render(&node, &visit, Form::parse(uri.query().unwrap_or_default())?, Ok(None)).await
-}
-
-pub async fn call(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
-    let form = Form::read(&node, &headers, body, CALL_BYTES_MAX).await?;
+pub async fn call(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
-    let called = async { node.objects.call(&visit.caller, class, id, parse_trigger(&form)?).await }.await;
-    render(&node, &visit, form, called.map(Some)).await
+    let result = node.objects.call(&visit.caller, class.clone(), id.clone(), parse_trigger(&form)?).await?;
+
+    // Ignore a failed lookup, because the call may have removed the object.
+    let object = node.objects.view(&visit.caller, &class, &id).await.ok();
+    let shown = ObjectsPage { object, result: Some(result), ..ObjectsPage::new(&node, &visit, form) };
+    page::render_at(link(&class, &id), &shown)
 }
 
-fn parse_trigger(form: &Form) -> Result<Trigger, NodeError> {
+fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {
     if form.text("do") == "wake" {
         return Ok(Trigger::Wake);
     }
 
-    let argument = Some(form.text("argument").trim()).filter(|text| !text.is_empty());
+    let argument = form.given("argument");
     if let Some(Err(error)) = argument.map(serde_json::from_str::<Json>) {
-        return Err(NodeError::Unsuitable(format!("the argument is no JSON ({error}); nothing was changed")));
+        return Err(form::invalid("argument", format!("the argument is no JSON ({error})")));
     }
     Ok(Trigger::Call {
         method: form.text("method").trim().to_owned(),

@@ -16,21 +16,15 @@ pub struct ServerForm {
     pub url: String,
     pub has_path: bool,
     pub header: String,
-    pub is_open: bool,
 }
 
 impl ServerForm {
-    /// `refused` is a form that was submitted and not saved.
-    pub fn of(node: &Node, name: &str, refused: Option<&Form>) -> Self {
+    pub fn of(node: &Node, name: &str) -> Self {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
             form.url = if form.has_path { String::new() } else { server.url };
             form.header = server.header;
-        }
-
-        if let Some(typed) = refused.filter(|it| it.text("name") == name && it.text("do").is_empty()) {
-            form = Self { url: typed.text("url").into(), header: typed.text("header").into(), is_open: true, ..form };
         }
         form
     }
@@ -57,9 +51,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
             return Ok(false);
         }
         if old.secret.is_some() {
-            let why =
-                "the stored secret is never sent to another URL or header, so enter it again; nothing was changed";
-            return Err(NodeError::Unsuitable(why.to_owned()));
+            let reason = "the stored secret is never sent to another URL or header, so enter it again".to_owned();
+            return Err(NodeError::OutOfRange { field: "secret", reason });
         }
     }
 

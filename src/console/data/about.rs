@@ -1,11 +1,11 @@
 //! `/data/{bucket}/about`: a bucket's definition in words and as a form, import and export, and its removal.
 
 use askama::Template;
-use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::extract::State;
+use axum::http::Uri;
+use axum::http::request::Parts;
 use ringfort_base::units;
 use ringfort_diagnostics::skew::Largest;
-use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_runtime::control::buckets::BucketOptions;
@@ -18,36 +18,18 @@ use crate::data::{promise, snippets};
 use crate::definition::{Fields, Names};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{data, page, show};
+use crate::{data, page};
 use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
 const FIELDS: Names = Names { texts: &["ttl"], numbers: &["n", "r", "w"] };
-/// Bytes of a form: a name, or a few numbers.
-const FORM_BYTES_MAX: usize = 4 * 1024;
-
-/// What is said on the page besides the bucket itself.
-#[derive(Default)]
-pub struct PageNotes {
-    /// Why an import was refused.
-    pub wrong_import: Option<String>,
-    /// Why it was not removed.
-    pub wrong_name: Option<&'static str>,
-    /// Why its settings were not changed, and what was typed.
-    pub wrong_change: Option<(String, Form)>,
-    pub done: &'static str,
-    /// Only for a bucket that is partitioned by prefix.
-    pub largest: Option<Largest>,
-}
-
 #[derive(Template)]
 #[template(path = "data/about.html")]
 struct About {
     page: Page,
     bucket: String,
     url: String,
-    export_url: String,
     kind: &'static str,
     numbers: [u8; 3],
     life: Option<String>,
@@ -56,7 +38,9 @@ struct About {
     columns: Vec<String>,
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
-    said: PageNotes,
+    done: &'static str,
+    /// Only for a bucket that is partitioned by prefix.
+    largest: Option<Largest>,
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
@@ -69,33 +53,17 @@ struct About {
     is_strong: bool,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, _no_body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let id = node.control.find_bucket(&bucket).await?.id;
-    let largest = if PartitionBy::of(id).is_key() { None } else { node.skew.largest_partition(id).await };
-    let done = page::done(&parts.uri, &[("changed", "The bucket is saved.")])?;
-    draw(
-        &node,
-        &visit,
-        StatusCode::OK,
-        &bucket,
-        &host::origin(&node, &parts),
-        PageNotes { done, largest, ..PageNotes::default() },
-    )
-}
+pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answer {
+    let bucket = &data::bucket_of(&parts.uri)?;
+    let view = node.control.find_bucket(bucket).await?;
+    let largest = if PartitionBy::of(view.id).is_key() { None } else { node.skew.largest_partition(view.id).await };
 
-/// Draws the page of a bucket.
-pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
-    let view = node.control.local_bucket(bucket)?;
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
     let stored = json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
-    let fields = said.wrong_change.as_ref().map_or_else(|| FIELDS.stored(&stored), |(_, form)| FIELDS.typed(form));
-    let template = About {
-        page: Page::new(node, visit, Section::Data, bucket),
+    page::render(&About {
+        page: Page::new(&node, &visit, Section::Data, bucket),
         url: data::bucket_url(bucket),
-        export_url: format!("/v1/buckets/{}/export", data::escape(bucket.as_bytes())),
         kind: promise::kind_words(definition.kind),
         numbers: [definition.n, definition.r, definition.w],
         life: promise::life(definition.ttl_ms),
@@ -103,17 +71,17 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         columns: view.columns.clone(),
         strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
         partition_by: PartitionBy::of(view.id),
-        said,
-        import_lines: snippets::import(origin, bucket),
+        done: page::done(&parts.uri, &[("changed", "The bucket is saved.")])?,
+        largest,
+        import_lines: snippets::import(&host::origin(&node, &parts), bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
         is_declared: node.app.package().is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
-        flow: Flow::of(node, bucket),
+        flow: Flow::of(&node, bucket),
         holds_files: definition.kind == Kind::File,
-        fields,
+        fields: FIELDS.stored(&stored),
         is_strong: definition.kind.is_strong(),
         bucket: bucket.to_owned(),
-    };
-    page::render_as(status, &template)
+    })
 }
 
 #[derive(Deserialize)]
@@ -124,41 +92,23 @@ struct Change {
     ttl: Option<String>,
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
     // A change must not create a bucket that somebody has just removed.
     node.control.find_bucket(&bucket).await?;
-    let changed = async {
-        let Change { n, r, w, ttl } = FIELDS.document(&form)?;
-        let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
-        let options = BucketOptions { n, r, w, ttl_ms, ..BucketOptions::default() };
-        Ok::<_, Problem>(node.control.put_bucket(&visit.caller, &bucket, options).await?)
-    };
-    match changed.await {
-        Ok(_) => Ok(page::see_other(&format!("{}/about?done=changed", data::bucket_url(&bucket)))),
-        Err(problem) => {
-            let said =
-                PageNotes { wrong_change: Some((show::sentence(&problem.detail), form)), ..PageNotes::default() };
-            draw(&node, &visit, problem.status, &bucket, &host::origin(&node, &parts), said)
-        }
-    }
+
+    let Change { n, r, w, ttl } = FIELDS.document(&form)?;
+    let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
+    let options = BucketOptions { n, r, w, ttl_ms, ..BucketOptions::default() };
+    node.control.put_bucket(&visit.caller, &bucket, options).await?;
+    Ok(page::see_other(&format!("{}/about?done=changed", data::bucket_url(&bucket))))
 }
 
 /// `POST /data/{bucket}/remove`: the bucket and all its data, where its name was typed.
-pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
-    if form.text("name").trim() != bucket {
-        let origin = host::origin(&node, &parts);
-        let said = PageNotes {
-            wrong_name: Some("This is not the bucket's name. Nothing was removed."),
-            ..PageNotes::default()
-        };
-        return draw(&node, &visit, StatusCode::UNPROCESSABLE_ENTITY, &bucket, &origin, said);
-    }
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
+    form.confirm("name", "bucket", &bucket)?;
+
     node.keys.remove_bucket(&visit.caller, &bucket, &node.deployments.declared_buckets().await?).await?;
     Ok(page::see_other(&format!("{}?removed={}", data::BUCKETS, data::escape(bucket.as_bytes()))))
 }

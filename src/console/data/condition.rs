@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use serde_json::value::RawValue;
 
 use crate::data::{self, find};
+use ringfort_base::search::Phrase;
 use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -85,7 +86,7 @@ impl Condition {
     pub fn holds(&self, object: &Object) -> bool {
         match self.test {
             _ if !self.is_used() => true,
-            Test::Contains => find::contains(object, &self.path, &self.text),
+            Test::Contains => find::contains(object, &self.path, &Phrase::new(&self.text)),
             Test::Is => self.any(object, Ordering::is_eq),
             Test::IsNot => !self.any(object, Ordering::is_eq),
             Test::AtLeast => self.any(object, Ordering::is_ge),

@@ -2,7 +2,7 @@
 //! key has changed since, nothing is written and the page shows both.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -11,11 +11,14 @@ use serde::de::IgnoredAny;
 use crate::data::fields::Field;
 use crate::data::flow::Flow;
 use crate::data::preview::{Verbatim, View};
-use crate::data::value::{Base, KeyQuery, Notice};
-use crate::data::{fields, preview, register, value};
+use crate::data::value::KeyPage;
+use crate::data::value::{Base, KeyQuery};
+use crate::data::{fields, preview, register};
+use crate::form;
+use crate::form::stale;
 use crate::form::{Form, is_same_text};
-use crate::page::{Answer, Page, Refused, Section, Visit};
-use crate::{data, page, show};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::host;
@@ -33,7 +36,7 @@ use ringfort_runtime::error::NodeError;
 const EDIT_BYTES_MAX: usize = 24 * 1024;
 
 /// Bytes of a form: a largest value and a longest key with every byte escaped, and the small fields.
-const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
+pub const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
 
 /// The types that a value gets where its writer names none.
 const JSON: &str = "application/json";
@@ -62,8 +65,6 @@ pub struct Editor {
     pub merges: bool,
     /// Why the text does not begin with what is stored.
     pub hint: Option<&'static str>,
-    /// What is wrong with what was typed.
-    pub wrong: Option<String>,
     /// What the change is based on.
     pub base: Base,
     /// The members of a flat JSON object, to be edited each; none: the text is.
@@ -106,7 +107,6 @@ impl Editor {
             crlf: false,
             merges: several,
             hint: None,
-            wrong: None,
             base: Base::of(value),
             fields: Vec::new(),
         };
@@ -135,7 +135,6 @@ impl Editor {
             crlf: form.text("lines") == "crlf",
             merges: false,
             hint: None,
-            wrong: None,
             base: Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() },
             fields: fields::sent(form),
         }
@@ -143,7 +142,7 @@ impl Editor {
 
     /// The write that this form asks for, or `None` if it is untouched. A form cannot show every value and expiry
     /// exactly, so what the user left alone comes from the stored value.
-    fn change(&self, subject: &Subject, value: Option<&Value>) -> Result<Option<(Action, Option<u64>)>, String> {
+    fn change(&self, subject: &Subject, value: Option<&Value>) -> Result<Option<(Action, Option<u64>)>, Problem> {
         let shown = Self::of(&subject.bucket, &subject.key, value, 0);
         // A merge always writes, and a stale form must reach the check for conflicts.
         let edited = value.filter(|_| !shown.merges && shown.base.state == self.base.state);
@@ -165,26 +164,35 @@ impl Editor {
     }
 
     /// What is to be stored, and for how long.
-    fn action(&self) -> Result<(Action, Option<u64>), String> {
+    fn action(&self) -> Result<(Action, Option<u64>), Problem> {
         if self.content_type.len() > CONTENT_TYPE_BYTES_MAX
             || !self.content_type.bytes().all(|b| (32..127).contains(&b))
         {
-            return Err(format!("A content type is plain text of {CONTENT_TYPE_BYTES_MAX} bytes at most."));
+            return Err(form::invalid(
+                "content_type",
+                format!("a content type is plain text of {CONTENT_TYPE_BYTES_MAX} bytes at most"),
+            ));
         }
         let text = match self.fields.as_slice() {
             // A browser sends every line end as CR LF, whatever it was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
             [] => self.text.clone(),
-            fields => fields::join(fields)?,
+            fields => fields::join(fields).map_err(|why| Problem::unprocessable("out_of_range", why))?,
         };
         if text.len() > VALUE_BYTES_MAX {
-            return Err(format!("A value has {VALUE_BYTES_MAX} bytes at most; this one has {}.", text.len()));
+            return Err(form::invalid(
+                "value",
+                format!("a value has {VALUE_BYTES_MAX} bytes at most; this one has {}", text.len()),
+            ));
         }
         let content_type = match (self.content_type.as_str(), serde_json::from_str::<IgnoredAny>(&text)) {
             ("", Ok(_)) if self.infers => JSON,
             ("", Err(_)) if self.infers => TEXT,
             (given, Err(error)) if preview::says_json(given) => {
-                return Err(format!("This is not JSON: {error}. Mend it, or choose another content type."));
+                return Err(form::invalid(
+                    "value",
+                    format!("this is not JSON: {error}; correct it, or choose another content type"),
+                ));
             }
             (given, Ok(_) | Err(_)) => given,
         };
@@ -226,14 +234,27 @@ const TOO_LONG: &str = "The stored value is too long to edit here. If you type a
 
 const NO_TEXT: &str = "The stored value cannot be edited as text. If you type and save, your text replaces all of it.";
 
+/// An editor by itself: for a new key, or while the key cannot be read.
 #[derive(Template)]
 #[template(path = "data/new_key.html")]
-struct NewKey {
+struct EditorPage {
     page: Page,
     bucket: String,
     bucket_url: String,
-    editor: Option<Editor>,
+    editor: Editor,
     takes_ttl: bool,
+}
+
+impl EditorPage {
+    fn new(node: &Node, visit: &Visit, bucket: &str, editor: Editor) -> Result<Self, NodeError> {
+        Ok(Self {
+            page: Page::new(node, visit, Section::Data, if editor.key.is_some() { "New key" } else { "Edit" }),
+            bucket: bucket.to_owned(),
+            bucket_url: data::bucket_url(bucket),
+            editor,
+            takes_ttl: data::takes_ttl(node, bucket)?,
+        })
+    }
 }
 
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -248,69 +269,47 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
     let form = Form::default();
     let editor = Editor { key: Some(String::new()), infers: true, ..Editor::typed(&form, format!("{url}/new"), url) };
-    std::future::ready(ask_again(&node, &visit, StatusCode::OK, &bucket, editor)).await
-}
-
-fn ask_again(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, editor: Editor) -> Answer {
-    let page = Page::new(node, visit, Section::Data, "New key");
-    let bucket_url = data::bucket_url(bucket);
-    let takes_ttl = data::takes_ttl(node, bucket)?;
-    page::render_as(status, &NewKey { page, bucket: bucket.to_owned(), bucket_url, editor: Some(editor), takes_ttl })
+    page::render(&EditorPage::new(&node, &visit, &bucket, editor)?)
 }
 
 /// `POST /data/{bucket}/new`: the key is in the form.
-pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
-    let url = data::bucket_url(&bucket);
-    let typed = form.text("key").to_owned();
-    let editor = Editor { key: Some(typed.clone()), ..Editor::typed(&form, format!("{url}/new"), url) };
-    let again = |wrong: String, editor: Editor| {
-        let editor = Editor { wrong: Some(wrong), ..editor };
-        ask_again(&node, &visit, StatusCode::UNPROCESSABLE_ENTITY, &bucket, editor)
-    };
-    let key = match Key::new(typed.into_bytes()) {
-        Ok(key) => key,
-        Err(error) => return again(show::sentence(&error.to_string()), editor),
-    };
-    let change = match editor.action() {
-        Ok(change) => change,
-        Err(wrong) => return again(wrong, editor),
-    };
+pub async fn make(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let key = Key::new(form.text("key").into()).map_err(|error| form::invalid("key", error))?;
+    let subject = Subject { bucket: data::bucket_of(&uri)?, key };
+    let change = Editor::typed(&form, String::new(), String::new()).action()?;
+
     // What was deleted before left its context behind; the new value replaces the tombstone.
-    let before = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
+    let before = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let base = Base { state: String::new(), context: Base::of(before.as_ref()).context };
-    let url = data::key_url(&bucket, "key", key.as_bytes());
-    let editor = Editor { key: None, action: url.clone(), cancel: url, base, ..editor };
-    write(&node, &visit, &parts, Subject { bucket, key }, change, editor).await
+    match store(&node, &visit, &subject, change, &base).await {
+        Err(error) if is_conflict(&error) => {
+            Err(form::name_is_taken("key", &data::shown_short(subject.key.as_bytes())).in_field("key").into())
+        }
+        stored => Ok(stored.map(|()| subject.seen("saved"))?),
+    }
 }
 
 /// `POST /data/{bucket}/key`: the key is in the address, as bytes.
-pub async fn save(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
+pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let subject = Subject::of(&parts)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     let url = data::key_url(&subject.bucket, "key", subject.key.as_bytes());
     let editor = Editor::typed(&form, url.clone(), url);
-    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
 
-    match editor.change(&subject, value.as_ref()) {
-        Ok(None) => Ok(subject.seen("same")),
-        Ok(Some(change)) => write(&node, &visit, &parts, subject, change, editor).await,
-        Err(wrong) => {
-            let editor = Editor { wrong: Some(wrong), ..editor };
-            let asked = subject.asked(&node, &visit, &parts, None, Some(editor));
-            value::draw(&node, StatusCode::UNPROCESSABLE_ENTITY, asked, value.as_ref())
-        }
+    let saved = async {
+        let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+        let Some(change) = editor.change(&subject, value.as_ref())? else { return Ok("same") };
+        let stored = store(&node, &visit, &subject, change, &editor.base).await;
+        stored.map(|()| "saved").map_err(|error| explain(error, SAVE_AGAIN))
+    };
+    match Box::pin(saved).await {
+        Ok(done) => Ok(subject.seen(done)),
+        Err(problem) => Box::pin(subject.refuse(&node, &visit, &parts, problem, Some(editor))).await,
     }
 }
 
 /// `POST /data/{bucket}/keep`: one of several values stays; the context of all replaces the others.
-pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
+pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let subject = Subject::of(&parts)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     let base = Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() };
     let Ok(number) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request("bad_form", "which value to keep is not a number; nothing was changed").into());
@@ -320,24 +319,20 @@ pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> A
     let chosen = value.as_ref().and_then(|value| rewrite(value, number));
     // Numbers count only within what the person saw.
     let (Some((action, ttl_ms)), true) = (chosen, base.state == now.state) else {
-        return conflict(&node, &visit, &parts, &subject, None).await;
+        return subject.refuse(&node, &visit, &parts, conflict(""), None).await;
     };
     match store(&node, &visit, &subject, (action, ttl_ms), &base).await {
         Ok(()) => Ok(subject.seen("kept")),
-        Err(error) if is_conflict(&error) => conflict(&node, &visit, &parts, &subject, None).await,
-        Err(error) => Err(error.into()),
+        Err(error) => subject.refuse(&node, &visit, &parts, explain(error, ""), None).await,
     }
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
+pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let subject = Subject::of(&parts)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     let base = Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() };
     match store(&node, &visit, &subject, (Action::Delete, None), &base).await {
         Ok(()) => Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&subject.bucket)))),
-        Err(error) if is_conflict(&error) => conflict(&node, &visit, &parts, &subject, None).await,
-        Err(error) => Err(error.into()),
+        Err(error) => subject.refuse(&node, &visit, &parts, explain(error, ""), None).await,
     }
 }
 
@@ -373,49 +368,34 @@ impl Subject {
         page::see_other(&format!("{}&done={done}", data::key_url(&self.bucket, "key", self.key.as_bytes())))
     }
 
-    fn asked<'a>(
-        &'a self,
+    /// Shows a refusal beside the key's present values. After a conflict, the editor builds on those.
+    async fn refuse(
+        &self,
         node: &Node,
-        visit: &'a Visit,
+        visit: &Visit,
         parts: &Parts,
-        notice: Option<Notice>,
+        problem: Problem,
         editor: Option<Editor>,
-    ) -> KeyQuery<'a> {
-        KeyQuery {
+    ) -> Answer {
+        let value = match (node.keys.get(&self.bucket, &self.key, ReadOptions::default()).await, &editor) {
+            (Ok(value), _) => value,
+            (Err(_), None) => return Err(problem.into()),
+            (Err(_), Some(editor)) => {
+                return page::refuse_on(problem, &EditorPage::new(node, visit, &self.bucket, editor.clone())?);
+            }
+        };
+
+        let query = KeyQuery {
             visit,
             origin: host::origin(node, parts),
             bucket: &self.bucket,
             key: &self.key,
             view: View::Fitting,
             from: 0,
-            notice,
-            editor,
-        }
-    }
-}
-
-async fn write(
-    node: &Node,
-    visit: &Visit,
-    parts: &Parts,
-    subject: Subject,
-    change: (Action, Option<u64>),
-    editor: Editor,
-) -> Answer {
-    match store(node, visit, &subject, change, &editor.base).await {
-        Ok(()) => Ok(subject.seen("saved")),
-        Err(error) if is_conflict(&error) => conflict(node, visit, parts, &subject, Some(editor)).await,
-        Err(unfit @ (NodeError::BadPatch(_) | NodeError::Refused(Refusal::Field { .. }))) => {
-            let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
-            let editor = Editor { wrong: Some(show::sentence(&unfit.to_string())), ..editor };
-            value::draw(
-                node,
-                StatusCode::UNPROCESSABLE_ENTITY,
-                subject.asked(node, visit, parts, None, Some(editor)),
-                value.as_ref(),
-            )
-        }
-        Err(error) => Err(error.into()),
+            notice: None,
+            editor: editor.map(|editor| Editor { base: Base::of(value.as_ref()), ..editor }),
+        };
+        page::refuse_on(problem, &KeyPage::new(node, query, value.as_ref())?)
     }
 }
 
@@ -444,26 +424,17 @@ fn is_conflict(error: &NodeError) -> bool {
     matches!(error, NodeError::Refused(Refusal::ConditionFailed))
 }
 
-/// Somebody else was faster: what is there now, and what was typed, based on that from now on.
-async fn conflict(
-    node: &Node,
-    visit: &Visit,
-    parts: &Parts,
-    subject: &Subject,
-    typed: Option<Editor>,
-) -> Result<Response, Refused> {
-    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
-    let base = Base::of(value.as_ref());
-    let there = if base.state.is_empty() { "it has no value any more" } else { "what is there now is shown below" };
-    let offer = if typed.is_some() {
-        ". Your text is still in the form: if you save it now, it replaces what is there"
-    } else {
-        ""
-    };
-    let text = format!("Somebody changed this key after you opened it. Nothing was written: {there}{offer}.");
-    let editor = typed.map(|editor| Editor { base, ..editor });
-    let asked = subject.asked(node, visit, parts, Some(Notice { kind: "warn", text }), editor);
-    value::draw(node, StatusCode::CONFLICT, asked, value.as_ref())
+const SAVE_AGAIN: &str = " Your text is still in the form: if you save it now, it replaces what is there.";
+
+fn conflict(advice: &str) -> Problem {
+    let detail = format!(
+        "Somebody changed this key after you opened it. Nothing was written: this page shows what is there now.{advice}"
+    );
+    Problem::new(StatusCode::CONFLICT, stale::CONFLICT, detail)
+}
+
+fn explain(error: NodeError, advice: &str) -> Problem {
+    if is_conflict(&error) { conflict(advice) } else { error.into() }
 }
 
 #[cfg(test)]

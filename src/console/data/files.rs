@@ -1,25 +1,23 @@
 //! The bucket page of a file bucket, which lists, uploads and deletes files. Downloads use the API.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 
-use crate::form::{Form, SMALL_BYTES_MAX};
+use crate::form;
+use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::upload::{Fields, Upload};
-use crate::{data, page, show};
+use crate::upload::Upload;
+use crate::{data, page};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::{codec, time};
-use ringfort_features::files::{UPLOAD_STALL_TIMEOUT, UploadOptions};
-use ringfort_http::body;
-use ringfort_http::problem::Problem;
+use ringfort_features::files::UploadOptions;
 use ringfort_http::query::Query;
 use ringfort_kv::list::Range;
 use ringfort_node::Node;
 use ringfort_proto::files::{Precondition, Version};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
@@ -44,10 +42,6 @@ struct FilesPage {
     prefix: String,
     /// The success message to display, or empty.
     done: &'static str,
-    /// The error message to display.
-    wrong: Option<String>,
-    /// The submitted fields, to refill the form after a rejected upload.
-    typed: Fields,
     rows: Vec<FileRow>,
     first: Option<String>,
     next: Option<String>,
@@ -123,8 +117,6 @@ impl FilesPage {
             url,
             prefix: String::from_utf8(prefix).unwrap_or_default(),
             done: "",
-            wrong: None,
-            typed: Fields::default(),
             rows,
             first,
             next: next.map(|key| format!("{list_url}&after={}", data::escape(&key))),
@@ -132,72 +124,45 @@ impl FilesPage {
     }
 }
 
-async fn render_error(node: &Node, visit: &Visit, bucket: String, problem: &Problem, typed: Fields) -> Answer {
-    let listed = FilesPage::read(node, visit, bucket, Vec::new(), Vec::new()).await?;
-    page::render_refused(problem, &FilesPage { wrong: Some(show::sentence(&problem.detail)), typed, ..listed })
-}
-
-/// Converts an error into a problem. A failed precondition gets `sentence` as its message.
-fn precondition_problem(error: NodeError, sentence: &str) -> Problem {
-    let is_condition = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
-    let problem = Problem::from(error);
-    if is_condition { Problem { detail: sentence.to_owned(), ..problem } } else { problem }
-}
-
-pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let mut form = Upload::begin(&parts.headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
-    let fields = form.fields().await?;
-    match store(&node, &visit, &bucket, &fields, form).await {
-        Ok(()) => Ok(page::see_other(&format!("{}?done=stored", data::bucket_url(&bucket)))),
-        Err(problem) => render_error(&node, &visit, bucket, &problem, fields).await,
-    }
-}
-
-async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: Upload) -> Result<(), Problem> {
-    let unsuitable = |why: &str| Problem::unprocessable("unsuitable", format!("{why}; nothing was changed"));
-    if fields.file_name.is_empty() {
-        return Err(unsuitable("choose a file first"));
+pub async fn upload(State(node): State<Node>, visit: Visit, uri: Uri, form: Form, upload: Upload) -> Answer {
+    let bucket = &data::bucket_of(&uri)?;
+    if upload.file_name().is_empty() {
+        return Err(form::invalid("file", "choose a file first").into());
     }
 
-    let mut key = fields.text("key").to_owned();
+    let mut key = form.text("key").trim().to_owned();
     if key.is_empty() || key.ends_with('/') {
-        key += &fields.file_name;
+        key += upload.file_name();
     }
     if key == "." || key == ".." {
-        return Err(unsuitable("a browser cannot download a file with this key; choose another"));
+        return Err(form::invalid("key", "a browser cannot download a file with this key; choose another").into());
     }
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
 
     // A line pasted from `sha256sum` has the file's name after the digest.
-    let sha256 = fields.text("sha256").split_whitespace().next().map(|hex| {
-        codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(|| unsuitable("a SHA-256 has 64 hexadecimal digits"))
-    });
-    let options =
-        UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
+    let malformed = || form::invalid("sha256", "a SHA-256 has 64 hexadecimal digits");
+    let sha256 = form.text("sha256").split_whitespace().next();
+    let sha256 = sha256.map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed)).transpose()?;
+    let options = UploadOptions { content_type: upload.content_type(), sha256, ..UploadOptions::default() };
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
     let old = node.file_changes.version_before(&visit.caller, &file).await;
-    let version = node.files.begin_upload(&visit.caller, file.clone(), options).await?.receive(form.file()).await?;
+    let version = node.files.begin_upload(&visit.caller, file.clone(), options).await?.receive(upload.file()).await?;
     node.file_changes.record(&visit.caller, &file, old, Some(&version)).await;
     node.control.audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
-    Ok(())
+    Ok(page::see_other(&format!("{}?done=stored", data::bucket_url(bucket))))
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let key = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
-    let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
+    let key = data::key_of(&Query::parse(&uri, &["k"])?)?;
 
     let precondition = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
-    if let Err(error) = node.files.delete(&file, precondition, None).await {
-        let problem =
-            precondition_problem(error, "the file has changed since this page was loaded; nothing was deleted");
-        return render_error(&node, &visit, bucket, &problem, Fields::default()).await;
-    }
+    let deleted = node.files.delete(&file, precondition, None).await;
+    deleted.map_err(|error| {
+        data::explain_conflict(error, "the file has changed since this page was loaded; nothing was deleted")
+    })?;
     node.control.audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
     Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::data::condition::Condition;
 use crate::data::listing;
 use crate::data::table::{self, COLUMNS_MAX};
+use ringfort_base::search::Phrase;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_features::indexes::query::Query;
 use ringfort_kv::list::{Bounds, Found, PAGE_VALUE_BYTES, Range};
@@ -87,25 +88,22 @@ pub enum Method {
     Scan(u64),
 }
 
-fn has_text(value: &Value, lower: &str) -> bool {
+fn has_text(value: &Value, phrase: &Phrase) -> bool {
     match value {
-        Value::String(text) => text.to_lowercase().contains(lower),
-        Value::Array(elements) => elements.iter().any(|element| has_text(element, lower)),
-        Value::Object(members) => members.values().any(|member| has_text(member, lower)),
+        Value::String(text) => phrase.is_in(text),
+        Value::Array(elements) => elements.iter().any(|element| has_text(element, phrase)),
+        Value::Object(members) => members.values().any(|member| has_text(member, phrase)),
         Value::Null => false,
-        Value::Bool(_) | Value::Number(_) => value.to_string().contains(lower),
+        Value::Bool(_) | Value::Number(_) => phrase.is_in(&value.to_string()),
     }
 }
 
-/// Whether a value, or its field at this path, has the text in any case.
+/// Whether a value, or its field at this path, has the phrase.
 #[must_use]
-pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
+pub fn contains(object: &Object, path: &[String], phrase: &Phrase) -> bool {
     let now_ms = WallTime::now().as_millis();
-    let lower = text.to_lowercase();
     let mut found = object.siblings.iter().filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
-    found.any(|json| {
-        serde_json::from_str(json).map_or_else(|_| json.to_lowercase().contains(&lower), |it| has_text(&it, &lower))
-    })
+    found.any(|json| serde_json::from_str(json).map_or_else(|_| phrase.is_in(json), |it| has_text(&it, phrase)))
 }
 
 impl Filter<'_> {
@@ -148,13 +146,11 @@ impl Filter<'_> {
         }
         let range =
             Range { prefix: self.prefix.to_vec(), after: self.after.unwrap_or_default().to_vec(), way: Way::Forward };
+        let phrase = Phrase::new(self.text);
         let has_text = |key: &[u8], object: &Object| match self.path {
-            None if self.text.is_empty() => true,
-            Some(path) => contains(object, path, self.text),
-            None => {
-                contains(object, &[], self.text)
-                    || String::from_utf8_lossy(key).to_lowercase().contains(&self.text.to_lowercase())
-            }
+            None if phrase.is_empty() => true,
+            Some(path) => contains(object, path, &phrase),
+            None => contains(object, &[], &phrase) || phrase.is_in(&String::from_utf8_lossy(key)),
         };
         let test = |key: &[u8], object: &Object| has_text(key, object) && self.allows(object);
         let (found, read) = node.keys.scan(self.bucket, range, limit, test).await?;

@@ -13,8 +13,9 @@ use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use crate::advice;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{data, page, show};
+use crate::{data, page};
 use ringfort_base::time;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -77,6 +78,10 @@ impl ImportPage {
         (self.state.done * 100).checked_div(self.state.rows).unwrap_or(0)
     }
 
+    fn is_download_cut(&self) -> bool {
+        self.state.rejected.len() >= REJECTED_MAX || self.state.bytes >= REJECTED_BYTES_MAX
+    }
+
     fn shown(&self) -> impl Iterator<Item = &(RowError, String)> {
         self.state.rejected.iter().take(SHOWN_MAX)
     }
@@ -125,7 +130,7 @@ impl Imports {
                 }
             };
             let (ended, ()) = tokio::join!(import.run(to), listen);
-            let ended = ended.map_err(|error| show::sentence(&error.to_string()));
+            let ended = ended.map_err(|error| advice::sentence(&error.to_string()));
             job.state.lock().ended = Some((job.begun.elapsed(), ended));
         });
         // It goes on without anybody who waits.

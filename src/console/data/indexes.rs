@@ -1,20 +1,19 @@
 //! `/data/{bucket}/indexes`: the indexes of a bucket, how far they are built, and a form for another.
 
+use crate::advice;
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 use ringfort_features::indexes::{Defined, IndexView};
-use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
 use ringfort_runtime::error::NodeError;
 
+use crate::data;
 use crate::data::find::{self, Column};
 use crate::form::Form;
-use crate::form::SMALL_BYTES_MAX;
 use crate::page::{self, Answer, Page, Section, Visit};
-use crate::{data, show};
 
 pub const PATH: &str = "/data/{bucket}/indexes";
 pub const REMOVE: &str = "/data/{bucket}/indexes/remove";
@@ -27,9 +26,6 @@ struct Indexes {
     url: String,
     indexes: Vec<IndexView>,
     columns: Vec<Column>,
-    /// What was typed, and why it was refused.
-    form: Form,
-    wrong: Option<String>,
     warnings: Vec<String>,
     done: &'static str,
 }
@@ -42,8 +38,6 @@ impl Indexes {
             indexes: node.indexes.views(&bucket).await?,
             columns: find::columns(node, &bucket).await?,
             bucket,
-            form: Form::default(),
-            wrong: None,
             warnings: Vec::new(),
             done: "",
         })
@@ -63,35 +57,24 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Indexes { done, ..Indexes::of(&node, &visit, data::bucket_of(&uri)?).await? })
 }
 
-async fn read(node: &Node, request: Request) -> Result<(String, Form), Problem> {
-    let (parts, body) = request.into_parts();
-    Ok((data::bucket_of(&parts.uri)?, Form::read(node, &parts.headers, body, SMALL_BYTES_MAX).await?))
-}
-
-pub async fn create(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (bucket, form) = read(&node, request).await?;
+pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
     let numbers = [Type::Number, Type::NumberWithComma];
     let of_type = numbers.into_iter().find(|it| it.name() == form.text("type")).unwrap_or(Type::Text);
     let field = form.text("field").trim().to_owned();
-    let name = Some(form.text("name").trim().to_owned()).filter(|name| !name.is_empty());
-    let name = name.unwrap_or_else(|| schemas::name_for(&field));
-    match node.indexes.put(&visit.caller, &bucket, &name, Definition { field, of_type }).await {
-        Ok(Defined { warnings, .. }) if !warnings.is_empty() => {
-            let done = "The index is created.";
-            let warnings = warnings.iter().map(|warning| show::sentence(warning)).collect();
-            page::render(&Indexes { form, warnings, done, ..Indexes::of(&node, &visit, bucket).await? })
-        }
-        Ok(_) => Ok(page::see_other(&format!("{}/indexes?done=made", data::bucket_url(&bucket)))),
-        Err(error) => {
-            let problem = Problem::from(error);
-            let wrong = Some(show::sentence(&problem.detail));
-            page::render_refused(&problem, &Indexes { form, wrong, ..Indexes::of(&node, &visit, bucket).await? })
-        }
+    let name = form.given("name").map_or_else(|| schemas::name_for(&field), str::to_owned);
+
+    let Defined { warnings, .. } =
+        node.indexes.put(&visit.caller, &bucket, &name, Definition { field, of_type }).await?;
+    if warnings.is_empty() {
+        return Ok(page::see_other(&format!("{}/indexes?done=made", data::bucket_url(&bucket))));
     }
+    let warnings = warnings.iter().map(|warning| advice::sentence(warning)).collect();
+    page::render(&Indexes { warnings, done: "The index is created.", ..Indexes::of(&node, &visit, bucket).await? })
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (bucket, form) = read(&node, request).await?;
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
     node.indexes.remove(&visit.caller, &bucket, form.text("name")).await?;
     Ok(page::see_other(&format!("{}/indexes?done=removed", data::bucket_url(&bucket))))
 }

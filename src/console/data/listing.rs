@@ -7,6 +7,7 @@ use crate::data::survey::{Among, Budget, Survey};
 use crate::data::table::{self, Entry, Table};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_base::search::Phrase;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::{Bounds, Found, Range};
@@ -221,7 +222,8 @@ pub fn entries(found: &Found) -> Vec<Entry> {
 fn column_with(text: &str, found: &Found, entries: &[Entry]) -> Option<Column> {
     let first = found.rows.first()?.1.as_deref().filter(|_| !text.is_empty())?;
     let (columns, _) = table::columns(entries.get(..1)?, None);
-    columns.into_iter().find(|column| !column.path.is_empty() && find::contains(first, &column.path, text))
+    let phrase = Phrase::new(text);
+    columns.into_iter().find(|column| !column.path.is_empty() && find::contains(first, &column.path, &phrase))
 }
 
 fn position(way: &str, key: Option<Vec<u8>>) -> Option<String> {

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::form::stale;
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
+use axum::http::StatusCode;
 use axum::http::Uri;
+use ringfort_base::checksum;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
@@ -20,16 +23,15 @@ use ringfort_runtime::error::NodeError;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::data;
 use crate::data::flow::Flow;
 use crate::data::keys::bytes_in_html;
 use crate::data::value::Notice;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
-use crate::{data, show};
 use ringfort_runtime::control::edits::ManualChange;
 
 pub const PATH: &str = "/data/{bucket}/fields";
-const FORM_BYTES_MAX: usize = 64 * 1024;
 /// Of the rows of one page. The last form reaches any other field by its name.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 const ROW_BYTES: usize = 1000;
@@ -51,9 +53,8 @@ struct Record {
     notice: Option<Notice>,
     /// Makes a form that is sent twice count once.
     visit_id: u64,
-    /// What was refused, or is to be confirmed.
-    typed: Form,
-    asks_to_remove: bool,
+    /// The field whose removal is to be confirmed.
+    to_remove: Option<String>,
 }
 
 struct Row {
@@ -64,6 +65,8 @@ struct Row {
     shown: String,
     /// What an input can hold and give back unchanged.
     editable: String,
+    /// Of the whole value, so that a save notices a newer one.
+    digest: String,
     is_strong: bool,
 }
 
@@ -90,6 +93,7 @@ fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Ve
         kind,
         shown: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
         editable: if is_editable { value.to_owned() } else { String::new() },
+        digest: format!("{:x}", checksum::sha256_u64(&[json.as_bytes()])),
         is_strong: path.first().is_some_and(|first| strong.contains(first)),
     });
 }
@@ -110,12 +114,23 @@ fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 }
 
 impl Record {
-    /// The field that the form names, or all fields within it.
-    fn named_rows(&self) -> Vec<&Row> {
-        let Ok(path) = pointer::of_field(self.typed.text("field")) else { return Vec::new() };
+    /// This field, or all fields within it.
+    fn named_rows(&self, field: &str) -> Vec<&Row> {
+        let Ok(path) = pointer::of_field(field) else { return Vec::new() };
         let named = pointer::join(&path);
         let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
         self.rows.iter().filter(|row| row.pointer.strip_prefix(&named).is_some_and(is_within)).collect()
+    }
+
+    /// Fails if the form would overwrite a value that it has not shown.
+    fn check_not_stale(&self, form: &Form) -> Result<(), Problem> {
+        let row = self.rows.iter().find(|row| row.pointer == form.text("field"));
+        if row.is_some_and(|row| row.digest == form.text("digest") || row.editable == form.text("value")) {
+            return Ok(());
+        }
+        let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
+                      their change";
+        Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).in_field("value"))
     }
 
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
@@ -129,10 +144,14 @@ impl Record {
             &node.control.state().schema(id).strong,
             &mut rows,
         );
+
+        let url = data::key_url(&bucket, "fields", key.as_bytes());
         let count = rows.len();
         let mut bytes = 0;
         rows.retain(|row| {
-            bytes += ROW_BYTES + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
+            bytes += ROW_BYTES
+                + 2 * url.len()
+                + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
             bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
             bytes <= ROWS_BYTES_MAX
         });
@@ -141,14 +160,13 @@ impl Record {
             bucket_url: data::bucket_url(&bucket),
             key: data::shown_short(key.as_bytes()),
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
-            url: data::key_url(&bucket, "fields", key.as_bytes()),
+            url,
             bucket,
             left_out: (count - rows.len()) as u64,
             rows,
             notice: unavailable(value.as_ref()),
             visit_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
-            typed: Form::default(),
-            asks_to_remove: false,
+            to_remove: None,
         })
     }
 }
@@ -191,16 +209,11 @@ fn patch(form: &Form) -> Result<Patch, String> {
     Patch::of_operations(format!("{{{}:{operation}}}", json!(form.text("field"))).as_bytes())
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let (bucket, key, _) = subject(&parts.uri)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let (bucket, key, _) = subject(&uri)?;
     if form.text("do") == "ask" {
-        return page::render(&Record {
-            asks_to_remove: true,
-            typed: form,
-            ..Record::of(&node, &visit, bucket, &key).await?
-        });
+        let to_remove = Some(form.text("field").to_owned());
+        return page::render(&Record { to_remove, ..Record::of(&node, &visit, bucket, &key).await? });
     }
 
     // The input of a long or multi-line value is empty, so writing it back would erase the value.
@@ -211,14 +224,12 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
     let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
     let options =
         WriteOptions { idempotency: (!form.text("visit").is_empty()).then_some(once), ..WriteOptions::default() };
-    let written = async {
-        let patch = patch(&form).map_err(NodeError::BadPatch)?;
-        node.keys.put(&bucket, key.clone(), Action::Patch(patch), options).await
-    };
-    let Err(problem) = Box::pin(written).await.map_err(Problem::from) else {
-        node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
-        return Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))));
-    };
-    let notice = Some(Notice { kind: "bad", text: show::sentence(&problem.detail) });
-    page::render_refused(&problem, &Record { notice, typed: form, ..Record::of(&node, &visit, bucket, &key).await? })
+    let patch = patch(&form).map_err(|why| Problem::from(NodeError::BadPatch(why)).in_field("value"))?;
+    if form.has("digest") {
+        Record::of(&node, &visit, bucket.clone(), &key).await?.check_not_stale(&form)?;
+    }
+
+    Box::pin(node.keys.put(&bucket, key.clone(), Action::Patch(patch), options)).await?;
+    node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
+    Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))))
 }

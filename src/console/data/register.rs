@@ -2,7 +2,7 @@
 //! refused states side by side.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 use futures_util::{StreamExt, stream};
 
@@ -10,21 +10,19 @@ use crate::data::preview;
 use crate::data::preview::{Preview, View};
 use crate::data::survey::AT_ONCE;
 use crate::data::table::{Entry, Table};
-use crate::form::{Form, SMALL_BYTES_MAX};
+use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_features::register::{Filter, IdView, RefusedView, Stored};
 use ringfort_http::path::Param;
-use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::Listed;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::coding;
 use ringfort_runtime::error::NodeError;
 
@@ -193,12 +191,10 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 }
 
 /// `POST` of [`RESTORE`], [`FREE`] and [`DISCARD`].
-pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let action = ACTION_PARAM.extract(&parts.uri)?;
-    let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
-    let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
+    let action = ACTION_PARAM.extract(&uri)?;
+    let id = data::key_of(&Query::parse(&uri, &["k"])?)?;
     let registers = &node.registers;
     let caller = &visit.caller;
     let kept = form.text("kept");
@@ -208,13 +204,9 @@ pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> An
         "free" => registers.free(caller, &bucket, &id).await,
         _ => registers.discard(caller, &bucket, &id, kept).await,
     };
-    match done {
-        Ok(()) => Ok(page::see_other(&format!("{}&done={action}", data::key_url(&bucket, "key", id.as_bytes())))),
-        Err(error @ NodeError::Refused(Refusal::ConditionFailed)) => {
-            let detail = "the id has changed since you opened its page, so nothing was restored; free the id to \
-                stop its holder, and compare again";
-            Err(Problem { detail: detail.to_owned(), ..error.into() }.into())
-        }
-        Err(error) => Err(error.into()),
-    }
+
+    let conflict = "the id has changed since you opened its page, so nothing was restored; free the id to stop its \
+                    holder, and compare again";
+    done.map_err(|error| data::explain_conflict(error, conflict))?;
+    Ok(page::see_other(&format!("{}&done={action}", data::key_url(&bucket, "key", id.as_bytes()))))
 }

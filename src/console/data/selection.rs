@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use axum::http::Uri;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::edit;
@@ -24,12 +25,11 @@ use ringfort_kv::Keys;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
 /// A page of the longest keys in base64, with their states.
-const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
+pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
 /// No delete begins later, so that the report arrives before a proxy gives up.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(15);
 
@@ -62,10 +62,8 @@ impl Failure {
     }
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let bucket = data::bucket_of(&parts.uri)?;
-    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let bucket = data::bucket_of(&uri)?;
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
     let selected = form.all("k").map(bytes_of).collect::<Result<BTreeSet<_>, _>>()?;
@@ -75,8 +73,7 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
         return Err(Problem::bad_request("bad_form", why).into());
     }
     let selection = Selection {
-        // A change of theme returns to `here`, and this address takes no GET.
-        page: Page { here: data::bucket_url(&bucket), ..Page::new(&node, &visit, Section::Data, "Delete keys") },
+        page: Page::new(&node, &visit, Section::Data, "Delete keys"),
         url: data::bucket_url(&bucket),
         back: form.text("back").to_owned(),
         flow: Flow::of(&node, &bucket),
@@ -137,12 +134,7 @@ impl Selection {
                 return Some(Failure { key, problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why) });
             }
             let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state)).await.err()?;
-            let is_changed = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
-            let mut problem = Problem::from(error);
-            if is_changed {
-                problem.detail = "somebody changed it after you were asked".into();
-            }
-            Some(Failure { key, problem })
+            Some(Failure { key, problem: data::explain_conflict(error, "somebody changed it after you were asked") })
         };
         let outcomes: Vec<_> = stream::iter(keys).map(delete).buffered(AT_ONCE).collect().await;
         let deleted = outcomes.iter().filter(|it| it.is_none()).count() as u64;

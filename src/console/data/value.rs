@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_runtime::error::NodeError;
 
 use crate::data::edit::Editor;
 use crate::data::flow::Flow;
@@ -51,7 +52,7 @@ pub struct Notice {
 
 #[derive(Template)]
 #[template(path = "data/value.html")]
-struct KeyPage {
+pub struct KeyPage {
     page: Page,
     bucket: String,
     bucket_url: String,
@@ -172,7 +173,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
         notice: done(query.text("done")?.unwrap_or_default()),
         editor,
     };
-    std::future::ready(draw(&node, StatusCode::OK, asked, value.as_ref())).await
+    page::render(&KeyPage::new(&node, asked, value.as_ref())?)
 }
 
 fn done(what: &str) -> Option<Notice> {
@@ -185,47 +186,47 @@ fn done(what: &str) -> Option<Notice> {
     Some(Notice { kind: "ok", text: text.to_owned() })
 }
 
-/// Draws the page of a key.
-pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
-    let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
-    let place = node.keys.key_owners(bucket, key)?;
-    let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
-    let body = data::body_bytes(bucket, key);
-    let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
-    let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
-    let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
-    let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
-    let base = Base::of(value);
-    let names = node.control.node_names();
-    let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
-    let from = from.min(live.len().saturating_sub(1));
-    let shown = live.iter().enumerate().skip(from).take(room);
-    let flow = Flow::of(node, bucket);
-    let template = KeyPage {
-        may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
-        flow,
-        page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
-        bucket_url: data::bucket_url(bucket),
-        key: data::shown(key.as_bytes()),
-        notice: notice.or_else(|| data::record::unavailable(value)),
-        count: live.len(),
-        values: shown.filter_map(|(number, one)| look.at(number, one)).collect(),
-        others: look.others(from, room, live.len()),
-        views: look.views(),
-        editor,
-        takes_ttl: data::takes_ttl(node, bucket)?,
-        keep_url: data::key_url(bucket, "keep", key.as_bytes()),
-        delete_url: data::key_url(bucket, "delete", key.as_bytes()),
-        owners: place.owners.iter().map(name).collect::<Vec<_>>().join(", "),
-        edited_by: edited_by(node, bucket, key, &live),
-        where_url: ring::where_url(bucket, key.as_bytes()),
-        etag: base.state.clone(),
-        base,
-        tls: origin.starts_with("https:"),
-        snippets: snippets::of(&origin, bucket, key.as_bytes()),
-        bucket: bucket.to_owned(),
-    };
-    page::render_as(status, &template)
+impl KeyPage {
+    pub fn new(node: &Node, asked: KeyQuery<'_>, value: Option<&Value>) -> Result<Self, NodeError> {
+        let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
+        let place = node.keys.key_owners(bucket, key)?;
+        let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
+        let body = data::body_bytes(bucket, key);
+        let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
+        let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
+        let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
+        let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
+        let base = Base::of(value);
+        let names = node.control.node_names();
+        let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
+        let from = from.min(live.len().saturating_sub(1));
+        let shown = live.iter().enumerate().skip(from).take(room);
+        let flow = Flow::of(node, bucket);
+        Ok(Self {
+            may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
+            flow,
+            page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
+            bucket_url: data::bucket_url(bucket),
+            key: data::shown(key.as_bytes()),
+            notice: notice.or_else(|| data::record::unavailable(value)),
+            count: live.len(),
+            values: shown.filter_map(|(number, one)| look.at(number, one)).collect(),
+            others: look.others(from, room, live.len()),
+            views: look.views(),
+            editor,
+            takes_ttl: data::takes_ttl(node, bucket)?,
+            keep_url: data::key_url(bucket, "keep", key.as_bytes()),
+            delete_url: data::key_url(bucket, "delete", key.as_bytes()),
+            owners: place.owners.iter().map(name).collect::<Vec<_>>().join(", "),
+            edited_by: edited_by(node, bucket, key, &live),
+            where_url: ring::where_url(bucket, key.as_bytes()),
+            etag: base.state.clone(),
+            base,
+            tls: origin.starts_with("https:"),
+            snippets: snippets::of(&origin, bucket, key.as_bytes()),
+            bucket: bucket.to_owned(),
+        })
+    }
 }
 
 /// Who changed a key last in a console: the audit notes it a moment after the write.

@@ -3,23 +3,22 @@
 
 use std::collections::BTreeSet;
 
+use crate::form;
 use askama::Template;
-use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::extract::State;
+use axum::http::Uri;
+use ringfort_http::problem::Problem;
 use ringfort_proto::control::schemas;
 
 use crate::data::promise;
 use crate::data::promise::Promise;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{data, page, show};
+use crate::{data, page};
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::kv::key;
 use ringfort_runtime::control::buckets::BucketOptions;
-
-/// Bytes of the form: a name and four short answers.
-const FORM_BYTES_MAX: usize = 8 * 1024;
 
 /// What was answered, as typed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,11 +51,6 @@ struct Wizard {
     page: Page,
     answers: Answers,
     outcome: Option<Outcome>,
-    /// What is wrong with the name, and with the time to live.
-    wrong_name: Option<String>,
-    wrong_ttl: Option<String>,
-    wrong_strong: Option<String>,
-    wrong_partition: Option<String>,
 }
 
 impl Answers {
@@ -114,18 +108,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let asked = uri.query().unwrap_or_default();
     let answers = Answers::of(&Form::parse(asked)?);
     // The first visit has nothing to answer yet.
-    let wizard = if asked.is_empty() { begin(&node, &visit, answers) } else { judge(&node, &visit, answers) };
-    std::future::ready(page::render(&wizard)).await
+    let outcome = (!asked.is_empty()).then(|| judge(&node, &answers)).transpose()?;
+    let page = Page::new(&node, &visit, Section::Data, "New bucket");
+    std::future::ready(page::render(&Wizard { page, answers, outcome })).await
 }
 
-pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let answers = Answers::of(&Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?);
-    let wizard = judge(&node, &visit, answers);
-    let Some(outcome) = &wizard.outcome else {
-        return page::render_as(StatusCode::UNPROCESSABLE_ENTITY, &wizard);
-    };
-    let Definition { kind, n, r, w, ttl_ms, .. } = outcome.definition;
+pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+    let answers = Answers::of(&form);
+    let Definition { kind, n, r, w, ttl_ms, .. } = judge(&node, &answers)?.definition;
     let options = BucketOptions {
         kind: Some(kind),
         n: Some(n),
@@ -133,50 +123,38 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         w: Some(w),
         ttl_ms: Some(ttl_ms),
         class: None,
-        strong_fields: Some(wizard.answers.strong_fields()),
-        partition_by: Some(wizard.answers.partition_by),
+        strong_fields: Some(answers.strong_fields()),
+        partition_by: Some(answers.partition_by),
     };
-    node.control.put_bucket(&visit.caller, &wizard.answers.name, options).await?;
-    Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
+    node.control.put_bucket(&visit.caller, &answers.name, options).await?;
+    Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&answers.name))))
 }
 
-fn begin(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
-    let page = Page::new(node, visit, Section::Data, "New bucket");
-    Wizard {
-        page,
-        answers,
-        outcome: None,
-        wrong_name: None,
-        wrong_ttl: None,
-        wrong_strong: None,
-        wrong_partition: None,
+/// What comes of the answers.
+fn judge(node: &Node, answers: &Answers) -> Result<Outcome, Problem> {
+    key::check_bucket_name(&answers.name).map_err(|error| form::invalid("name", error))?;
+    if node.control.local_bucket(&answers.name).is_ok() {
+        return Err(form::name_is_taken("bucket", &answers.name));
     }
-}
 
-/// The answers with what comes of them, or what is wrong with them.
-fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
-    let taken = || format!("There is a bucket `{}` already. Nothing was changed; choose another name.", answers.name);
-    let wrong_name = match key::check_bucket_name(&answers.name) {
-        Err(error) => Some(show::sentence(&error.to_string())),
-        Ok(()) if node.control.local_bucket(&answers.name).is_ok() => Some(taken()),
-        Ok(()) => None,
-    };
-    let (ttl_ms, wrong_ttl) = match data::ttl_ms(&answers.ttl) {
-        Ok(Some(_)) if answers.kind() == Kind::Queue => {
-            (None, Some("Each job has its own time to live. Leave this empty.".to_owned()))
-        }
-        Ok(Some(_)) if answers.kind().is_strong() => {
-            (None, Some("A strong bucket or a register cannot delete values by time. Leave this empty.".to_owned()))
-        }
-        Ok(ttl_ms) => (ttl_ms, None),
-        Err(wrong) => (None, Some(wrong)),
-    };
-    let wrong_strong =
-        schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields()).map(|why| show::sentence(&why));
-    let wrong_partition = answers.partition_by.why_not(answers.kind()).map(show::sentence);
-    let right = wrong_name.is_none() && wrong_ttl.is_none() && wrong_strong.is_none() && wrong_partition.is_none();
-    let outcome = right.then(|| outcome(&answers, ttl_ms));
-    Wizard { outcome, wrong_name, wrong_ttl, wrong_strong, wrong_partition, ..begin(node, visit, answers) }
+    let ttl_ms = data::ttl_ms(&answers.ttl)?;
+    if ttl_ms.is_some() && answers.kind() == Kind::Queue {
+        return Err(form::invalid("ttl", "each job has its own time to live; leave this empty"));
+    }
+    if ttl_ms.is_some() && answers.kind().is_strong() {
+        return Err(form::invalid(
+            "ttl",
+            "a strong bucket or a register cannot delete values by time; leave this empty",
+        ));
+    }
+
+    if let Some(why) = schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields()) {
+        return Err(form::invalid("strong", why));
+    }
+    if let Some(why) = answers.partition_by.why_not(answers.kind()) {
+        return Err(form::invalid("partition_by", why));
+    }
+    Ok(outcome(answers, ttl_ms))
 }
 
 fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {

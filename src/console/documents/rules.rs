@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::form::Form;
+use ringfort_base::search::Phrase;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::{Rule, Table};
 use ringfort_runtime::error::NodeError;
@@ -27,7 +28,6 @@ pub struct RuleForm {
     pub was: String,
     pub path: String,
     pub to: String,
-    pub wrong: String,
 }
 
 impl Rules {
@@ -37,7 +37,8 @@ impl Rules {
 
     /// Each with its number from 1.
     pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
-        (1..).zip(&self.all).filter(|(_, rule)| rule.path.contains(&self.find) || rule.to.contains(&self.find))
+        let phrase = Phrase::new(&self.find);
+        (1..).zip(&self.all).filter(move |(_, rule)| phrase.is_in(&rule.path) || phrase.is_in(&rule.to))
     }
 
     pub fn rows(&self) -> Vec<(usize, &Rule)> {
@@ -45,12 +46,11 @@ impl Rules {
     }
 
     /// Fills the form with the rule of this path.
-    pub fn choose(&mut self, path: &str) {
-        let Some(Rule { path, to }) = self.all.iter().find(|rule| rule.path == path).cloned() else {
-            self.form.wrong = format!("There is no rule for `{path}` any more.");
-            return;
-        };
-        self.form = RuleForm { was: path.clone(), path, to, wrong: String::new() };
+    pub fn choose(&mut self, path: &str) -> Result<(), NodeError> {
+        let gone = || Reason::Invalid.because(format!("there is no rule for `{path}` any more"));
+        let Rule { path, to } = self.all.iter().find(|rule| rule.path == path).cloned().ok_or_else(gone)?;
+        self.form = RuleForm { was: path.clone(), path, to };
+        Ok(())
     }
 }
 
@@ -59,7 +59,7 @@ impl RuleForm {
         let [was, path, to] = ["was", "path", "to"].map(|field| form.text(field));
         // A stored path may end in a space.
         let path = if path == was { path } else { path.trim() };
-        Self { was: was.to_owned(), path: path.to_owned(), to: to.trim().to_owned(), wrong: String::new() }
+        Self { was: was.to_owned(), path: path.to_owned(), to: to.trim().to_owned() }
     }
 
     /// The text of the table with this rule. It is checked when it is saved.

@@ -66,7 +66,7 @@ enum Content {
         jobs: Vec<JobView>,
         count: u64,
     },
-    /// The keys that the part has itself: files, ids of a register, or values that the visitor may not read.
+    /// The keys that the part has itself: files, or ids of a register.
     Keys,
     /// It has no keys, and its bucket serves presence.
     OnlyPresence,
@@ -90,7 +90,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     sort::by_key(&mut device.parts, |part| (!part.write, part.read));
     let mut contents = Vec::new();
     for part in &device.parts {
-        let content = Box::pin(content(&node, &visit, part, device.parts.len())).await;
+        let content = Box::pin(content(&node, part, device.parts.len())).await;
         contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
     }
 
@@ -125,17 +125,16 @@ fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> 
     Ok(shared)
 }
 
-async fn content(node: &Node, visit: &Visit, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
+async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
     if let Some(error) = &part.error {
         return Ok(Content::Failed(error.clone()));
     }
     match node.control.local_bucket(&part.bucket)?.definition.kind {
-        Kind::Queue if visit.caller.may(Need::ReadData) => jobs(node, part).await,
+        Kind::Queue => jobs(node, part).await,
         _ if part.keys.is_empty() && part.is_one_key && node.presence.bucket_names().contains(&part.bucket) => {
             Ok(Content::OnlyPresence)
         }
-        _ if !visit.caller.may(Need::ReadData) => Ok(Content::Keys),
-        Kind::File | Kind::Register | Kind::Queue => Ok(Content::Keys),
+        Kind::File | Kind::Register => Ok(Content::Keys),
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => values(node, part, part_count).await,
     }
 }

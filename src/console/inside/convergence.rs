@@ -28,20 +28,10 @@ const CONVERGENCE_ROWS_MAX: usize = 50;
 /// The page.
 pub const CONVERGENCE: &str = "/convergence";
 
-/// Where its live figures come from.
-const LIVE: &str = "/live?view=convergence";
-
 #[derive(Template)]
 #[template(path = "inside/convergence.html")]
 struct Whole {
     page: Page,
-    view: View,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "inside/convergence.html", block = "live")]
-pub struct Live {
     view: View,
 }
 
@@ -241,13 +231,7 @@ fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
     Some(format!("{} {noun} of copies {verb}{since}. They will be equal {ends}.", units::count(pairs)))
 }
 
-/// What a live view of it shows.
-#[must_use]
-pub fn live(node: &Node) -> Live {
-    Live { view: view(node) }
-}
-
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    let page = Page { live: LIVE.to_owned(), ..Page::new(&node, &visit, Section::Machines, "Copies") };
+    let page = Page::live(&node, &visit, Section::Machines, "Copies");
     std::future::ready(page::render(&Whole { page, view: view(&node) })).await
 }

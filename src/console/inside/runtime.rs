@@ -48,24 +48,10 @@ struct Runtime {
     machines: Vec<(u64, String)>,
 }
 
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "inside/runtime.html", block = "live")]
-pub struct LiveRuntime {
-    view: View,
-}
-
 #[derive(Template)]
 #[template(path = "members/inside.html")]
 struct Within {
     page: Page,
-    view: View,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "members/inside.html", block = "live")]
-pub struct LiveWithin {
     view: View,
 }
 
@@ -115,18 +101,6 @@ fn name_of(node: &Node, id: NodeId) -> String {
     node.control.state().members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
-/// What a live view of the tree shows.
-#[must_use]
-pub fn live_runtime(node: &Node, id: Option<u64>) -> LiveRuntime {
-    LiveRuntime { view: view(node, id.map_or(node.cluster.who.node, NodeId)) }
-}
-
-/// What a live view of one machine shows.
-#[must_use]
-pub fn live_within(node: &Node, id: u64) -> LiveWithin {
-    LiveWithin { view: View { around: node.last_minutes.around_lately(NodeId(id)), ..view(node, NodeId(id)) } }
-}
-
 /// Asked for by a page: waits for the answer, so that it shows one without script.
 async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
     if !node.control.state().members.contains_key(&id) {
@@ -141,8 +115,7 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     let query = Query::parse(&uri, &["node"])?;
     let id = query.number("node")?.map_or(node.cluster.who.node, NodeId);
     let view = look(&node, id).await?;
-    let live = format!("/live?view=runtime&node={id}");
-    let page = Page { live, ..Page::new(&node, &visit, Section::Machines, "Runtime") };
+    let page = Page::live(&node, &visit, Section::Machines, "Runtime");
     let state = node.control.state();
     let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
     let machines = there.map(|(id, member)| (id.0, member.name.clone())).collect();
@@ -156,9 +129,8 @@ pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
     let mut view = look(&node, id).await?;
     node.last_minutes.look_around(id, view.why).await;
     view.around = node.last_minutes.around_lately(id);
-    let live = format!("/live?view=inside&node={id}");
     let title = format!("Details of {}", view.name);
-    let page = Page { live, ..Page::new(&node, &visit, Section::Machines, &title) };
+    let page = Page::live(&node, &visit, Section::Machines, &title);
     page::render(&Within { page, view })
 }
 

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
+use ringfort_base::search::Phrase;
 use ringfort_base::time;
+use ringfort_http::query::bad_parameter;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::AlarmView;
@@ -63,10 +65,10 @@ impl Choice {
         let kind = text("kind")?;
         let until = text("until")?;
         for (name, time) in [("since", &since), ("until", &until)].into_iter().filter(|(_, time)| !time.is_empty()) {
-            Filter::period(time).map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))?;
+            Filter::period(time).map_err(|why| bad_parameter(name, why))?;
         }
         if !kind.is_empty() && Kind::named(&kind).is_none() {
-            return Err(Problem::bad_request("bad_parameter", "`kind` is unknown"));
+            return Err(bad_parameter("kind", "unknown"));
         }
         let node = match query.text("node")? {
             None | Some("") => None,
@@ -115,7 +117,8 @@ impl Choice {
         let since_ms = Filter::instant(&self.since).unwrap_or_default();
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
         let until_ms = Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
-        Filter { since_ms, until_ms, node: self.node.map(NodeId), kind, limit: TIMELINE_PAGE }
+        let phrase = Phrase::new(&self.text);
+        Filter { since_ms, until_ms, node: self.node.map(NodeId), kind, phrase, limit: TIMELINE_PAGE }
     }
 }
 
@@ -123,13 +126,6 @@ impl Choice {
 #[template(path = "inside/timeline.html")]
 struct Whole {
     page: Page,
-    view: View,
-}
-
-/// What changes while somebody watches.
-#[derive(Template)]
-#[template(path = "inside/timeline.html", block = "live")]
-pub struct Live {
     view: View,
 }
 
@@ -259,14 +255,10 @@ pub fn anchor(id: &str) -> String {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let choice = Choice::of(&Query::parse(&uri, &["since", "until", "node", "kind", "text"])?).map_err(Refused)?;
-    let live = format!("/live?view=timeline&{}", choice.query());
-    let page = Page { live, ..Page::new(&node, &visit, Section::Diagnostics, "Timeline") };
+    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Timeline");
+    // A search may read all that is kept, which is too much for every update.
+    page.is_live &= !choice.filter().is_a_search();
     page::render(&Whole { page, view: view(&node, choice).await })
-}
-
-/// What a live view of it shows.
-pub async fn live(node: &Node, choice: Choice) -> Live {
-    Live { view: view(node, choice).await }
 }
 
 async fn view(node: &Node, choice: Choice) -> View {
@@ -279,7 +271,5 @@ async fn view(node: &Node, choice: Choice) -> View {
     if choice.kind.is_empty() && choice.text.is_empty() {
         fold_alarms(&mut told.entries);
     }
-    let wanted = choice.text.to_lowercase();
-    told.entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
     View { wrong, choice, entries: told.entries, more: told.more, unanswered, names }
 }

@@ -3,7 +3,7 @@
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-use super::{SignedOn, ask_again};
+use super::{SignedOn, offer_again};
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::under_path;
 use ringfort_admin::access::session::sign_on::{Flow, Returned};
@@ -33,11 +33,11 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
     let flow = Flow::new(&base(&visit, &headers, &uri), next)?;
     let mut response = match node.sign_on.begin(&flow).await {
         Ok(url) => page::see_other(&url),
-        Err(error) => return ask_again(&node, &visit, error, "", next),
+        Err(error) => return offer_again(&node, &visit, error, next),
     };
     response
         .headers_mut()
-        .insert(header::SET_COOKIE, cookie::set_flow(Some(&flow), visit.secure, node.cluster.who.cluster));
+        .insert(header::SET_COOKIE, cookie::begin_flow(&flow, &headers, visit.secure, node.cluster.who.cluster));
     Ok(response)
 }
 
@@ -57,18 +57,21 @@ pub async fn finish(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
         error_description: text("error_description")?,
     };
     let cluster = node.cluster.who.cluster;
-    let flow = cookie::read_flow(&headers, visit.secure, cluster);
+    let state = returned.state.as_deref().unwrap_or_default();
+    let (flow, end_of_flow) = cookie::find_flow(state, &headers, visit.secure, cluster).unzip();
     let prefix = under_path::prefix_of(&headers).unwrap_or_default();
     let next = flow.as_ref().map_or("/", |flow| &flow.next);
     let next = page::local_path(next.strip_prefix(&prefix).filter(|rest| rest.starts_with('/')).unwrap_or(next));
     let session = match node.sign_on.finish(flow.as_ref(), returned, visit.caller.from).await {
         Ok(session) => session,
-        Err(error) => return ask_again(&node, &visit, error, "", next),
+        Err(error) => return offer_again(&node, &visit, error, next),
     };
     let mut response = page::render(&SignedOn { page: Page::new(&node, &visit, Section::Outside, "Sign in"), next })?;
     let headers = response.headers_mut();
     headers.append(header::SET_COOKIE, cookie::set(&session, visit.secure, cluster));
-    headers.append(header::SET_COOKIE, cookie::set_flow(None, visit.secure, cluster));
+    if let Some(cookie) = end_of_flow {
+        headers.append(header::SET_COOKIE, cookie);
+    }
     headers
         .extend(HeaderValue::try_from(format!("0; url={prefix}{next}").into_bytes()).map(|to| (header::REFRESH, to)));
     Ok(response)

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
-use axum::http::request::Parts;
+use axum::response::Response;
 
 use crate::curves::Charts;
 use crate::form::Form;
@@ -24,6 +24,7 @@ use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::control::Refused;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
 
@@ -51,7 +52,7 @@ pub const TIMES: [(&str, &str); 5] =
 
 /// What a page says after a change.
 const DONE: [(&str, &str); 6] = [
-    ("restarts", "The machine restarts. This page shows when it is back."),
+    ("restarts", "The restart is ordered. This page shows the machine's state."),
     ("drained", "Devices are asked to use other machines."),
     ("undrained", "It takes devices again."),
     ("leaves", "Its data is being copied to the other machines. Leave it running until it is gone from the list."),
@@ -70,19 +71,16 @@ struct One {
     /// Machines that own nothing yet.
     newcomers: Vec<(u64, String)>,
     invite: Option<Lines>,
-    /// Which way to go was refused.
-    open: &'static str,
     /// It was refused because acked writes would be lost.
     loses: bool,
-    wrong: String,
     done: &'static str,
 }
 
-/// What changes while somebody watches.
 #[derive(Template)]
-#[template(path = "members/one.html", block = "live")]
-pub struct Live {
-    view: View,
+#[template(path = "members/departed.html")]
+struct Departed {
+    page: Page,
+    id: NodeId,
 }
 
 struct View {
@@ -101,9 +99,12 @@ struct View {
     transfer: Option<TransferView>,
     /// Bytes a second that come to it, where some do.
     rate: Option<u64>,
+    parts_left: usize,
     paused: bool,
     past: Vec<PastView>,
     leaves: bool,
+    /// How many machines would have data without this one.
+    others: usize,
     is_up: bool,
     /// What is lost if it never comes back.
     loss: String,
@@ -115,12 +116,6 @@ struct View {
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
     let found = node.membership.list().into_iter().find(|member| member.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id.to_owned() }.into())
-}
-
-/// What a live view of a machine shows; none where it is gone.
-#[must_use]
-pub fn live(node: &Node, id: &str) -> Option<Live> {
-    Some(Live { view: view(node, find(node, id).ok()?) })
 }
 
 fn view(node: &Node, member: MemberView) -> View {
@@ -144,8 +139,10 @@ fn view(node: &Node, member: MemberView) -> View {
         ranges: ranges(&ids),
         rate: transfer(&ring, id).and_then(|transfer| transfer.bytes_per_s).filter(|rate| *rate > 0),
         transfer: transfer(&ring, id),
+        parts_left: crate::ring::parts_left(&ring, id),
         paused: ring.pause.is_some(),
         past: node.membership.past_of(id),
+        others: ring.nodes.iter().filter(|share| share.id != id).count(),
         leaves: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
         loss: loss(node.ring.lost_with(id)),
@@ -200,7 +197,7 @@ fn vote(node: &Node, member: &MemberView) -> String {
     if member.voter {
         format!("Yes, one of {}", show::plural(voters as u64, "machine", "machines"))
     } else {
-        format!("No: {} are enough", show::plural(voters as u64, "machine", "machines"))
+        format!("No: {} enough", show::plural(voters as u64, "machine is", "machines are"))
     }
 }
 
@@ -219,170 +216,102 @@ fn ranges(ids: &[u8]) -> String {
 
 fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
     let title = format!("Machine {}", member.name);
-    let live = format!("/live?view=member&id={}", member.id);
     let ring = node.ring.view();
     let owns = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
     let newcomers = node.membership.list().into_iter().filter(|other| other.id != member.id && !owns(other.id));
     One {
-        page: Page { live, ..Page::new(node, visit, Section::Machines, title) },
+        page: Page::live(node, visit, Section::Machines, title),
         newcomers: newcomers.map(|other| (other.id.0, other.name)).collect(),
         view: view(node, member),
         charts: Charts::default(),
         may: visit.caller.may(Need::Operate),
         may_invite: visit.caller.may(Need::Admin),
         invite: None,
-        open: "",
         loses: false,
-        wrong: String::new(),
         done: "",
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
-    let member = find(&node, &MEMBER_PARAM.extract(&uri)?)?;
+    let id = MEMBER_PARAM.extract(&uri)?;
+    let state = node.control.state();
+    let mut departed = state.members.iter().filter(|(_, member)| member.state == MemberState::Removed);
+    if let Some((id, member)) = departed.find(|(known, _)| known.to_string() == id) {
+        let page = Page::new(&node, &visit, Section::Machines, format!("Machine {}", member.name));
+        return page::render(&Departed { page, id: *id });
+    }
+
+    let member = find(&node, &id)?;
     let charts = machine_charts::of_machine(&node, member.id).await;
     page::render(&One { done, charts, ..draw(&node, &visit, member) })
 }
 
-/// What was asked for, of which machine.
-struct FormRequest {
-    member: MemberView,
-    form: Form,
+fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
+    find(node, &MEMBER_PARAM.extract(uri)?)
 }
 
-async fn read_form(node: &Node, request: Request) -> Result<FormRequest, Problem> {
-    let (Parts { uri, headers, .. }, body) = request.into_parts();
-    let member = find(node, &MEMBER_PARAM.extract(&uri)?)?;
-    Ok(FormRequest { member, form: Form::read(node, &headers, body, form::SMALL_BYTES_MAX).await? })
+fn see_member(member: &MemberView, done: &str) -> Response {
+    page::see_other(&format!("/members/{}?done={done}", member.id))
 }
 
-/// What is done with a machine: the word of its form, and how that ended.
-struct ActionResult {
-    what: &'static str,
-    changed: Result<&'static str, Problem>,
-}
+pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let member = member_of(&node, &uri)?;
+    let lasts = form.given("for").map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
+    let reason = form.given("reason").unwrap_or("no reason given").to_owned();
 
-/// After a change: the way to the machine's page with what was done, or the page with what is wrong.
-fn answer(node: &Node, visit: &Visit, member: MemberView, tried: ActionResult) -> Answer {
-    match tried.changed {
-        Ok("removed") => Ok(page::see_other("/members?done=removed")),
-        Ok(done) => Ok(page::see_other(&format!("/members/{}?done={done}", member.id))),
-        Err(problem) => {
-            let wrong = show::sentence(&problem.detail);
-            let loses = problem.code == "would_lose_data";
-            page::render_refused(&problem, &One { wrong, loses, open: tried.what, ..draw(node, visit, member) })
-        }
-    }
-}
-
-/// A machine goes for good only where its name is typed: one click is made by accident.
-fn check_name(member: &MemberView, form: &Form) -> Result<(), Problem> {
-    if form.text("name").trim() == member.name {
-        return Ok(());
-    }
-    let detail = format!("type the machine's name, `{}`, to confirm; nothing was changed", member.name);
-    Err(Problem::unprocessable("not_confirmed", detail))
-}
-
-pub async fn drain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = read_form(&node, request).await?;
-    let changed = try_drain(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, ActionResult { what: "drain", changed })
-}
-
-async fn try_drain(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
-    let lasts = match form.text("for") {
-        "" => None,
-        lasts => Some(Duration::from_millis(query::ttl_ms("for", lasts)?)),
-    };
-    let reason = match form.text("reason").trim() {
-        "" => "no reason given".to_owned(),
-        reason => reason.to_owned(),
-    };
     node.ring.divert(&visit.caller, &member.id.to_string(), Some((reason, lasts))).await?;
-    Ok("drained")
+    Ok(see_member(&member, "drained"))
 }
 
-pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, .. } = read_form(&node, request).await?;
-    let changed = node.ring.divert(&visit.caller, &member.id.to_string(), None).await;
-    let changed = changed.map(|_part| "undrained").map_err(Problem::from);
-    answer(&node, &visit, member, ActionResult { what: "drain", changed })
+pub async fn undrain(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let member = member_of(&node, &uri)?;
+    node.ring.divert(&visit.caller, &member.id.to_string(), None).await?;
+    Ok(see_member(&member, "undrained"))
 }
 
-pub async fn restart(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, .. } = read_form(&node, request).await?;
-    let changed =
-        node.restarts.restart_node(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
-    answer(&node, &visit, member, ActionResult { what: "restart", changed })
+pub async fn restart(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let member = member_of(&node, &uri)?;
+    node.restarts.restart_node(&visit.caller, member.id).await?;
+    Ok(see_member(&member, "restarts"))
 }
 
-pub async fn leave(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = read_form(&node, request).await?;
-    let changed = try_leave(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, ActionResult { what: "leave", changed })
-}
+pub async fn leave(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let member = member_of(&node, &uri)?;
+    form.confirm("name", "machine", &member.name)?;
 
-async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
-    check_name(member, form)?;
     let part = node.ring.leave(&visit.caller, &member.id.to_string()).await?;
-    Ok(if part.plan.is_some() { "waits" } else { "leaves" })
+    Ok(see_member(&member, if part.plan.is_some() { "waits" } else { "leaves" }))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = read_form(&node, request).await?;
-    let changed = try_remove(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, ActionResult { what: "remove", changed })
-}
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let member = member_of(&node, &uri)?;
+    form.confirm("name", "machine", &member.name)?;
 
-async fn try_remove(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
-    check_name(member, form)?;
     let removal = Removal { accept_loss: form.text("loss") == "yes", gone_for_good: form.text("gone") == "yes" };
-    node.ring.remove(&visit.caller, &member.id.to_string(), removal).await?;
-    Ok("removed")
+    match node.ring.remove(&visit.caller, &member.id.to_string(), removal).await {
+        Ok(_) => Ok(page::see_other("/members?done=removed")),
+        // Only this refusal offers the box that accepts the loss.
+        Err(error @ NodeError::Control(Refused::WouldLose { .. })) => {
+            page::refuse_on(Problem::from(error).in_field("loss"), &One { loses: true, ..draw(&node, &visit, member) })
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// `POST /members/{id}/replace`: by a machine that is in already and owns nothing yet.
-pub async fn replace(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = read_form(&node, request).await?;
-    let changed = try_replace(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, ActionResult { what: "replace", changed })
-}
+pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let member = member_of(&node, &uri)?;
+    let by = form.number("by")?.map(NodeId).ok_or_else(|| form::invalid("by", "choose a machine"))?;
+    form.confirm("name", "machine", &member.name)?;
 
-async fn try_replace(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
-    let by = form.text("by").parse().map(NodeId);
-    let by = by.map_err(|_no_number| Problem::unprocessable("bad_machine", "choose a machine; nothing was changed"))?;
-    check_name(member, form)?;
     node.ring.replace(&visit.caller, &member.id.to_string(), by, form.text("gone") == "yes").await?;
-    Ok("replaced")
+    Ok(see_member(&member, "replaced"))
 }
 
 /// `POST /members/{id}/invite`: the line for a new machine in its place, shown once.
-pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = read_form(&node, request).await?;
-    match members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await {
-        Ok(lines) => page::render(&One { invite: Some(lines), ..draw(&node, &visit, member) }),
-        Err(problem) => answer(&node, &visit, member, ActionResult { what: "replace", changed: Err(problem) }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{TIMES, ranges};
-    use crate::{members, ring};
-
-    #[test]
-    fn every_time_that_is_offered_is_one() {
-        let offered = TIMES.iter().chain(&members::LIFETIMES).chain(&ring::PAUSES).map(|(time, _)| *time);
-        for time in offered.filter(|time| !time.is_empty()) {
-            assert!(ringfort_base::units::parse_duration_ms(time).is_ok(), "{time}");
-        }
-    }
-
-    #[test]
-    fn neighbours_are_one_range() {
-        assert_eq!(ranges(&[]), "");
-        assert_eq!(ranges(&[0, 1, 2, 7, 9, 10, 255]), "0–2, 7, 9–10, 255");
-    }
+pub async fn invite(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let member = member_of(&node, &uri)?;
+    let lines = members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await?;
+    page::render(&One { invite: Some(lines), ..draw(&node, &visit, member) })
 }

@@ -1,12 +1,12 @@
 //! *What if…* on the page of the ring: a machine is added, lost, or gets another share. The question is in the address, so that it
 //! can be sent to somebody; nothing changes.
 
-use crate::page::Refused;
 use crate::show;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{NAME_BYTES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 use ringfort_proto::cluster::ring::layout::Candidate;
 use ringfort_proto::cluster::ring::survives::Survives;
@@ -30,16 +30,15 @@ pub struct WhatIf {
 
 impl WhatIf {
     /// What a query asks.
-    pub fn of(node: &Node, query: &Query) -> Result<Self, Refused> {
-        let bad = |detail: String| Refused(Problem::bad_request("bad_parameter", detail));
+    pub fn of(node: &Node, query: &Query) -> Result<Self, Problem> {
         let what = query.text("if")?.unwrap_or("lost").to_owned();
         let zone = query.text("zone")?.unwrap_or("default").to_owned();
         if zone.len() > NAME_BYTES_MAX {
-            return Err(bad(format!("`zone` has at most {NAME_BYTES_MAX} bytes")));
+            return Err(bad_parameter("zone", format!("at most {NAME_BYTES_MAX} bytes")));
         }
         let share = query.number("share")?.unwrap_or(NODE_WEIGHT_DEFAULT);
         if share > NODE_WEIGHT_MAX {
-            return Err(bad(format!("`share` is 0 to {NODE_WEIGHT_MAX}")));
+            return Err(bad_parameter("share", format!("0 to {NODE_WEIGHT_MAX}")));
         }
         let machines = node.ring.owners_with_shares();
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
@@ -48,7 +47,7 @@ impl WhatIf {
             "added" => Change::Join(Candidate { zone: zone.clone(), weight: share }),
             "lost" => Change::Lose(machine),
             "share" => Change::Weigh(machine, share),
-            _ => return Err(bad("`if` is not one of: added, lost, share".to_owned())),
+            _ => return Err(bad_parameter("if", "not one of: added, lost, share")),
         };
         let is_asked = query.text("if")?.is_some();
         let outcome = is_asked.then(|| node.ring.what_if(&change)).flatten();

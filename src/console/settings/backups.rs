@@ -1,29 +1,31 @@
 //! `/settings/backups`: automatic backups of all machines, a backup now, and the restore.
 
+use crate::advice;
+use crate::form;
+use crate::form::Form;
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 use ringfort_backup::coverage::CoverageView;
 use ringfort_backup::view::MachineBackups;
 
 use super::shared::{Forms, Outcome};
-use crate::data::upload::without_flags;
+use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
-use crate::{page, show};
 use ringfort_backup::restore::listed::{DetachedRestore, quietly};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::s3::S3Backup;
-use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::redact::Redacted;
-use ringfort_http::body;
-use ringfort_http::problem::Problem;
+use ringfort_http::attachment;
+use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/settings/backups";
+pub const DOWNLOAD: &str = "/settings/backups/download";
 pub const PROGRESS: &str = "/settings/backups/progress";
 
 #[derive(Template)]
@@ -33,7 +35,6 @@ pub(super) struct Backups {
     forms: Forms,
     machines: Vec<MachineBackups>,
     restored: Option<RestoreReport>,
-    wrong: String,
     /// `None` if S3 is not set up, or cannot be listed.
     in_s3: Option<Vec<S3Backup>>,
     s3_failure: Option<String>,
@@ -50,7 +51,8 @@ struct Progress {
     machines: Vec<MachineBackups>,
     is_running: bool,
     restored: Option<RestoreReport>,
-    wrong: String,
+    /// Why the last restore has failed.
+    failure: Option<String>,
 }
 
 impl Backups {
@@ -74,7 +76,6 @@ impl Backups {
             forms,
             machines,
             restored: None,
-            wrong: String::new(),
         }
     }
 
@@ -92,7 +93,7 @@ impl Backups {
 
     /// A machine hands out only its own files. The browser is signed in only where it is now.
     fn link(&self, machine: &MachineBackups, file: &str) -> Option<String> {
-        (machine.machine == self.page.node).then(|| format!("/v1/backups/{file}"))
+        (machine.machine == self.page.node).then(|| format!("{DOWNLOAD}?name={file}"))
     }
 }
 
@@ -101,62 +102,58 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Backups::of(&node, &visit, forms).await)
 }
 
+/// Sends a stored backup, or without a name a new one. Unlike in the API, a refusal is shown on the page.
+pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
+        (name.to_owned(), node.backups.read(&visit.caller, name).await?)
+    } else {
+        let backup = node.backups.start_backup(&visit.caller).await?;
+        (backup.name, backup.pieces)
+    };
+    Ok(attachment::stream(&name, "application/octet-stream", chunks))
+}
+
 pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
     let detached = node.backups.detached_restore();
     let (machines, _) = node.backups.cluster_status().await;
     let is_running =
         matches!(detached, Some(DetachedRestore::Running)) || machines.iter().any(|it| !it.running.is_empty());
 
-    let (restored, wrong) = match detached {
-        Some(DetachedRestore::Ended(Ok(report))) => (Some(report), String::new()),
-        Some(DetachedRestore::Ended(Err(why))) => (None, show::sentence(&without_flags(&why))),
-        Some(DetachedRestore::Running) | None => (None, String::new()),
+    let (restored, failure) = match detached {
+        Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
+        Some(DetachedRestore::Ended(Err(why))) => (None, Some(advice::sentence(&why))),
+        Some(DetachedRestore::Running) | None => (None, None),
     };
-    let page = Page::new(&node, &visit, Section::Settings, "Backups");
-    page::render(&Progress { page, machines, is_running, restored, wrong })
+    let page = Page::live(&node, &visit, Section::Settings, "Backups");
+    page::render(&Progress { page, machines, is_running, restored, failure })
 }
 
-pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
-    let fields = upload.fields().await?;
-    let text = |name: &str| Some(fields.text(name).to_owned()).filter(|text| !text.is_empty());
+pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
+    let text = |name| form.given(name).map(str::to_owned);
     let options = RestoreOptions {
         bucket: text("bucket"),
         called: text("as"),
         replace: text("replace").is_some(),
         promote: text("promote").is_some(),
         without_app: text("without_app").is_some(),
-        without: RestoreOptions::parse_bucket_names(fields.text("without")),
+        without: RestoreOptions::parse_bucket_names(form.text("without")),
         hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
         encrypted_to: Vec::new(),
     };
 
-    let restored = match text("listed") {
-        Some(_) if !fields.file_name.is_empty() => {
-            Err(NodeError::Unsuitable("choose either a listed backup or a file; nothing was changed".to_owned()))
+    if let Some(name) = text("listed") {
+        if !upload.file_name().is_empty() {
+            return Err(form::invalid("listed", "choose either a listed backup or a file").into());
         }
-        Some(name) => {
-            match node.backups.restore_detached(restore_listed(node.clone(), visit.caller.clone(), name, options)) {
-                Ok(()) => return Ok(page::see_other(PROGRESS)),
-                Err(error) => Err(error),
-            }
-        }
-        None => match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
-            Ok(restore) => Box::pin(quietly(|to| restore.run(to))).await,
-            Err(error) => Err(error),
-        },
-    };
-
-    let page = Backups::of(&node, &visit, Forms::of(&node, &visit, PATH, Outcome::default()).await).await;
-    match restored {
-        Ok(report) => page::render(&Backups { restored: Some(report), ..page }),
-        Err(error) => {
-            let wrong = show::sentence(&without_flags(&error.to_string()));
-            page::render_refused(&Problem::from(error), &Backups { wrong, ..page })
-        }
+        node.backups.restore_detached(restore_listed(node.clone(), visit.caller.clone(), name, options))?;
+        return Ok(page::see_other(PROGRESS));
     }
+
+    let restore = node.backups.begin_restore(&visit.caller, options, upload.file()).await?;
+    let report = Box::pin(quietly(|to| restore.run(to))).await?;
+    let forms = Forms::of(&node, &visit, PATH, Outcome::default()).await;
+    page::render(&Backups { restored: Some(report), ..Backups::of(&node, &visit, forms).await })
 }
 
 /// `listed` is the name of a machine's backup, or `s3/NAME`.

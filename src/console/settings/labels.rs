@@ -144,7 +144,7 @@ const FIELDS: [(&str, &str, &str); 57] = [
     (
         "mail_server",
         "Relay",
-        "Such as smtp://mail.example.com:25. Without a port, smtp:// uses 587 and smtps:// uses 465. Empty: no mail.",
+        "Such as smtp://mail.example.com:25. Without a port, smtp:// uses 587 and smtps:// uses 465. For a relay without TLS and login, write smtp+plain://. Empty: no mail.",
     ),
     ("mail_to", "Recipients", "Mail addresses, with commas."),
     (

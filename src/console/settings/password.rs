@@ -1,18 +1,16 @@
 //! `/settings/password`: one's own password, for everyone who is signed in, whatever they may do.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
-use crate::{form, login, page, show};
-use ringfort_admin::access::session::Session;
+use crate::{login, page};
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::Via;
-use ringfort_runtime::caller::Caller;
 
 /// The page's path.
 pub const PATH: &str = "/settings/password";
@@ -32,7 +30,6 @@ struct OwnPassword {
     page: Page,
     means: Credential,
     uses_app: bool,
-    wrong: String,
     done: &'static str,
 }
 
@@ -45,7 +42,7 @@ impl OwnPassword {
         };
         let page = Page::new(node, visit, Section::Settings, "Your password");
         let uses_app = visit.caller.scopes.iter().any(|scope| scope.is_for_pages());
-        Self { page, means, uses_app, wrong: String::new(), done: "" }
+        Self { page, means, uses_app, done: "" }
     }
 }
 
@@ -55,19 +52,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     std::future::ready(page::render(&OwnPassword { done, ..OwnPassword::new(&node, &visit) })).await
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    match try_change(&node, &visit.caller, &form).await {
-        Ok(session) => Ok(login::signed_in(&node, &visit, &session, "/settings/password?done=changed")),
-        Err(problem) => {
-            let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &OwnPassword { wrong, ..OwnPassword::new(&node, &visit) })
-        }
-    }
-}
-
-async fn try_change(node: &Node, caller: &Caller, form: &Form) -> Result<Session, Problem> {
+pub async fn change(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let current = Redacted::new(form.text("current").to_owned());
-    Ok(node.access.change_own_password(caller, current, login::repeated(form)?).await?)
+    let changed = node.access.change_own_password(&visit.caller, current, login::repeated(&form)?).await;
+    Ok(login::signed_in(&node, &visit, &changed.map_err(Problem::from)?, "/settings/password?done=changed"))
 }

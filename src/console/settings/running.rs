@@ -22,31 +22,19 @@ struct Configuration {
     settings: Arc<Settings>,
     may_reload: bool,
     done: &'static str,
-    wrong: String,
-}
-
-fn configuration_page(node: &Node, visit: &Visit) -> Configuration {
-    Configuration {
-        page: Page::new(node, visit, Section::Settings, "Configuration"),
-        settings: node.configuration.now(),
-        may_reload: visit.caller.may(Need::Admin),
-        done: "",
-        wrong: String::new(),
-    }
 }
 
 pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("read", "The file is reloaded. Changes that need a restart are marked.")])?;
-    std::future::ready(page::render(&Configuration { done, ..configuration_page(&node, &visit) })).await
+    let configuration = Configuration {
+        page: Page::new(&node, &visit, Section::Settings, "Configuration"),
+        settings: node.configuration.now(),
+        may_reload: visit.caller.may(Need::Admin),
+        done: page::done(&uri, &[("read", "The file is reloaded. Changes that need a restart are marked.")])?,
+    };
+    std::future::ready(page::render(&configuration)).await
 }
 
 pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
-    match node.reloads.reload(&visit.caller).await {
-        Ok(_) => Ok(page::see_other("/settings/configuration?done=read")),
-        Err(error) => {
-            let problem = error.into();
-            let wrong = show::sentence(&ringfort_http::problem::Problem::clone(&problem).detail);
-            page::render_refused(&problem, &Configuration { wrong, ..configuration_page(&node, &visit) })
-        }
-    }
+    node.reloads.reload(&visit.caller).await?;
+    Ok(page::see_other("/settings/configuration?done=read"))
 }

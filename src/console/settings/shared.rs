@@ -1,12 +1,12 @@
 //! The forms for the settings of the cluster: one for each group, with a button that tests it on every machine.
 
 use askama::Template;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 
 use super::backups;
 use super::labels::{self, GroupLabel};
+use crate::form::stale;
 use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
@@ -27,7 +27,7 @@ const GROUP_PARAM: Param = Param::from_pattern(CHANGE);
 
 pub const CHANGE: &str = "/settings/shared/{group}";
 /// The longest value with every byte escaped, and the short ones beside it.
-const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
+pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// The forms of one page.
 #[derive(Template)]
@@ -45,9 +45,6 @@ pub struct Forms {
 #[derive(Default)]
 pub struct Outcome {
     done: &'static str,
-    wrong: String,
-    /// The group whose form was refused, and what was typed.
-    typed: Option<(&'static str, Form)>,
     trials: Vec<Trial>,
 }
 
@@ -84,19 +81,11 @@ impl Forms {
         self.settings.iter().filter(|setting| setting.group == group.name).collect()
     }
 
-    fn value(&self, setting: &SettingView) -> String {
-        match &self.outcome.typed {
-            Some((group, form)) if *group == setting.group => form.text(&setting.key).to_owned(),
-            Some(_) | None => setting.value.clone().unwrap_or_default(),
-        }
-    }
-
-    /// A refused form stays open. A page's only form is also open until its feature is set up and passes its test.
+    /// A page's only form is open until its feature is set up and passes its test.
     fn is_form_open(&self, group: &GroupLabel) -> bool {
-        let is_refused = self.outcome.typed.as_ref().is_some_and(|(refused, _)| *refused == group.name);
         let is_unset = self.fields(group).iter().all(|setting| !setting.is_set);
         let has_failed = self.outcome.trials.iter().any(|trial| !trial.ok);
-        is_refused || (self.groups.len() == 1 && (is_unset || has_failed))
+        self.groups.len() == 1 && (is_unset || has_failed)
     }
 
     /// A value that every machine overrides would change nothing.
@@ -105,41 +94,41 @@ impl Forms {
     }
 }
 
-/// `GET` of a page that has nothing but forms.
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    draw(&node, &visit, uri.path(), Outcome::of(&uri)?, None).await
+/// The page of the form that has this action.
+pub fn page_of_action(action: &str) -> Option<&'static str> {
+    let name = action.strip_prefix(CHANGE.trim_end_matches("{group}"))?;
+    labels::GROUPS.iter().find(|group| group.name == name).map(|group| group.path)
 }
 
-async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem: Option<&Problem>) -> Answer {
+/// `GET` of a page that has nothing but forms.
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    draw(&node, &visit, uri.path(), Outcome::of(&uri)?).await
+}
+
+async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Answer {
     let forms = Forms::of(node, visit, path, outcome).await;
     if path == backups::PATH {
-        return page::render_or_refuse(problem, &backups::Backups::of(node, visit, forms).await);
+        return page::render(&backups::Backups::of(node, visit, forms).await);
     }
     let title = forms.groups.first().map_or("", |group| group.page);
-    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, Section::Settings, title), forms })
+    page::render(&Whole { page: Page::new(node, visit, Section::Settings, title), forms })
 }
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = GROUP_PARAM.extract(&uri)?;
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)
         .ok_or(NodeError::NotFound { what: "group of settings", name })?;
-    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    if let Err(problem) = save(&node, &visit, group.name, &form).await {
-        let outcome = Outcome {
-            wrong: show::sentence(&labels::in_text(&problem.detail)),
-            typed: Some((group.name, form)),
-            ..Outcome::default()
-        };
-        return draw(&node, &visit, group.path, outcome, Some(&problem)).await;
-    }
+    let saved = save(&node, &visit, group.name, &form).await;
+    saved.map_err(|problem| Problem { detail: labels::in_text(&problem.detail), ..problem })?;
     if form.text("do") != "test" {
         return Ok(page::see_other(&format!("{}?done=saved", group.path)));
     }
+
     let trials = Box::pin(node.trials.on_all(&visit.caller, group.name)).await?;
-    draw(&node, &visit, group.path, Outcome { trials, ..Outcome::default() }, None).await
+    draw(&node, &visit, group.path, Outcome { trials, ..Outcome::default() }).await
 }
 
 async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
@@ -150,6 +139,8 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
         let Some(typed) = form.all(key).next() else { continue };
         let is_changed = match key {
             _ if shared::is_password(key) => !typed.is_empty() || !form.text("no_password").is_empty(),
+            // Somebody may have changed it since the check for a stale form.
+            _ if stale::is_untouched(form, key) => false,
             // The form showed the value without its secrets. If it comes back so, it stays as it is.
             _ => {
                 let shown = stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default();
@@ -171,7 +162,7 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing \
              was changed"
         );
-        return Err(Problem::unprocessable("password_needed", detail));
+        return Err(Problem::unprocessable("password_needed", detail).in_field(key));
     }
     if !changes.is_empty() {
         node.configuration.set(&visit.caller, &changes).await?;

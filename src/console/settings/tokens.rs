@@ -1,7 +1,7 @@
 //! `/settings/tokens`: what devices and programs show with each request.
 
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
@@ -18,7 +18,7 @@ use ringfort_proto::access::rights::{Area, Rights, Subject};
 use ringfort_runtime::error::NodeError;
 
 use ringfort_http::path::Param;
-use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::access::scope::Need;
 
 const TOKEN_PARAM: Param = Param::from_pattern(ONE);
 
@@ -39,12 +39,8 @@ pub const BUCKETS_OFFERED: usize = 30;
 struct Tokens {
     page: Page,
     tokens: Vec<TokenView>,
+    /// Of the token that was just made.
     name: String,
-    ticked: Vec<Scope>,
-    only: String,
-    lifetime: String,
-    until: String,
-    wrong: String,
     done: &'static str,
     secret: Option<Redacted<String>>,
     /// A command that uses it.
@@ -66,11 +62,6 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
         page: Page::new(node, visit, Section::Settings, "Tokens"),
         tokens: node.access.tokens(),
         name: String::new(),
-        ticked: Vec::new(),
-        only: String::new(),
-        lifetime: String::new(),
-        until: String::new(),
-        wrong: String::new(),
         done: "",
         secret: None,
         try_it: String::new(),
@@ -85,49 +76,26 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// `POST /settings/tokens`: the page shows the secret once.
-pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
+pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").to_owned();
-    match try_add(&node, &visit, &form).await {
-        Ok((rights, secret)) => {
-            let try_it = first_use(&node, &rights);
-            let warnings = node.control.state().warnings_of_token(&rights);
-            page::render(&Tokens { name, secret: Some(secret), try_it, warnings, ..blank(&node, &visit) })
-        }
-        Err(problem) => {
-            let ticked = form.all("scope").filter_map(Scope::parse).collect();
-            let only = form.text("only").to_owned();
-            let lifetime = form.text("lifetime").to_owned();
-            let until = form.text("until").to_owned();
-            let wrong = show::sentence(&problem.detail);
-            let typed = Tokens { name, ticked, only, lifetime, until, wrong, ..blank(&node, &visit) };
-            page::render_refused(&problem, &typed)
-        }
-    }
-}
-
-/// Makes the token; its rights and its secret.
-async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Rights, Redacted<String>), Problem> {
-    let scopes = settings::scopes(form)?;
     let only = form.text("only").lines().map(str::trim).filter(|line| !line.is_empty());
-    let rights = Rights::new(scopes, only)
-        .map_err(|reason| Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")))?;
-    let ttl_ms = ttl_ms(form)?;
-    let (_, secret) = node.access.add_token(&visit.caller, form.text("name"), rights.clone(), ttl_ms).await?;
-    Ok((rights, secret))
+    let rights = Rights::new(settings::scopes(&form)?, only).map_err(|reason| form::invalid("only", reason))?;
+    let (_, secret) = node.access.add_token(&visit.caller, &name, rights.clone(), ttl_ms(&form)?).await?;
+
+    let try_it = first_use(&node, &rights);
+    let warnings = node.control.state().warnings_of_token(&rights);
+    page::render(&Tokens { name, secret: Some(secret), try_it, warnings, ..blank(&node, &visit) })
 }
 
 /// A time wins over the list of lifetimes, in which something is always chosen.
 fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
-    let Some(until) = form::period("Valid until", form.text("until"))? else {
+    let Some(until) = form.period("until")? else {
         let lifetime = form.text("lifetime");
         return (!lifetime.is_empty()).then(|| query::ttl_ms("lifetime", lifetime)).transpose();
     };
     let ttl_ms = until.last_ms.saturating_sub(WallTime::now().as_millis());
     if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
-        let detail = "a token must end within the next ten years; nothing was changed";
-        return Err(Problem::unprocessable("out_of_range", detail));
+        return Err(form::invalid("until", "a token must end within the next ten years"));
     }
     Ok(Some(ttl_ms))
 }

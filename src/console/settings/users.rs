@@ -3,12 +3,12 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
+use axum::response::Response;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, login, page, settings, show};
 use ringfort_admin::access::users::UserView;
-use ringfort_base::redact::Redacted;
 use ringfort_http::host;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -38,9 +38,6 @@ pub const FOR_PEOPLE: [Scope; 7] =
 struct Users {
     page: Page,
     users: Vec<UserView>,
-    name: String,
-    ticked: Vec<Scope>,
-    wrong: String,
     done: &'static str,
 }
 
@@ -49,47 +46,35 @@ struct Users {
 struct OneUser {
     page: Page,
     user: UserView,
-    wrong: String,
     done: &'static str,
-    link: String,
-    link_until: String,
+    /// A one-time link that was just made, and when it ends.
+    link: Option<(String, String)>,
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The user is removed and signed out everywhere.")])?;
     let page = Page::new(&node, &visit, Section::Settings, "Users");
-    let users =
-        Users { page, users: node.access.users(), name: String::new(), ticked: Vec::new(), wrong: String::new(), done };
-    std::future::ready(page::render(&users)).await
+    std::future::ready(page::render(&Users { page, users: node.access.users(), done })).await
 }
 
-pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let Err(problem) = try_add(&node, &visit, &form).await else {
-        return Ok(page::see_other(&format!("/settings/users/{}?done=added", show::escaped(form.text("name")))));
-    };
-    let page = Page::new(&node, &visit, Section::Settings, "Users");
-    let name = form.text("name").to_owned();
-    let ticked = form.all("scope").filter_map(Scope::parse).collect();
-    let wrong = show::sentence(&problem.detail);
-    page::render_refused(&problem, &Users { page, users: node.access.users(), name, ticked, wrong, done: "" })
-}
-
-async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(), Problem> {
+pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name");
     if node.access.users().iter().any(|user| user.name == name) {
-        let detail = format!("there is a user `{name}` already; nothing was changed");
-        return Err(Problem::unprocessable("taken", detail));
+        return Err(form::name_is_taken("user", name).into());
     }
-    let scopes = settings::scopes(form)?;
+
+    let scopes = settings::scopes(&form)?;
     // Without a password it signs in with one-time links only.
     if form.text("password").is_empty() && form.text("again").is_empty() {
         node.access.set_scopes(&visit.caller, name, scopes).await?;
     } else {
-        node.access.put_user(&visit.caller, name, login::repeated(form)?, scopes).await?;
+        node.access.put_user(&visit.caller, name, login::repeated(&form)?, scopes).await?;
     }
-    Ok(())
+    Ok(see_user(name, "added"))
+}
+
+fn see_user(name: &str, done: &str) -> Response {
+    page::see_other(&format!("/settings/users/{}?done={done}", show::escaped(name)))
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
@@ -109,54 +94,18 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     )?;
     let user = one(&node, &uri)?;
     let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
-    let link = String::new();
-    let link_until = String::new();
-    std::future::ready(page::render(&OneUser { page, user, wrong: String::new(), done, link, link_until })).await
+    std::future::ready(page::render(&OneUser { page, user, done, link: None })).await
 }
 
-fn again(node: &Node, visit: &Visit, user: UserView, problem: &Problem) -> Answer {
-    let page = Page::new(node, visit, Section::Settings, format!("User {}", user.name));
-    let wrong = show::sentence(&problem.detail);
-    let link = String::new();
-    let link_until = String::new();
-    page::render_refused(problem, &OneUser { page, user, wrong, done: "", link, link_until })
+pub async fn new_password(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let user = one(&node, &uri)?;
+    node.access.set_password(&visit.caller, &user.name, login::repeated(&form)?).await?;
+    Ok(see_user(&user.name, "password"))
 }
 
-pub async fn new_password(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let user = one(&node, &parts.uri)?;
-    let changed = match login::repeated(&form) {
-        Ok(password) => change_password(&node, &visit, &user, password).await,
-        Err(problem) => Err(problem),
-    };
-    match changed {
-        Ok(()) => Ok(page::see_other(&format!("/settings/users/{}?done=password", show::escaped(&user.name)))),
-        Err(problem) => again(&node, &visit, user, &problem),
-    }
-}
-
-async fn change_password(
-    node: &Node,
-    visit: &Visit,
-    user: &UserView,
-    password: Redacted<String>,
-) -> Result<(), Problem> {
-    Ok(node.access.set_password(&visit.caller, &user.name, password).await?)
-}
-
-pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let (parts, body) = request.into_parts();
-    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let user = one(&node, &parts.uri)?;
-    match save_rights(&node, &visit, &user, &form).await {
-        Ok(()) => Ok(page::see_other(&format!("/settings/users/{}?done=scopes", show::escaped(&user.name)))),
-        Err(problem) => again(&node, &visit, user, &problem),
-    }
-}
-
-async fn save_rights(node: &Node, visit: &Visit, user: &UserView, form: &Form) -> Result<(), Problem> {
-    let scopes = settings::scopes(form)?;
+pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+    let user = one(&node, &uri)?;
+    let scopes = settings::scopes(&form)?;
 
     // Before the scopes, because admins may demote themselves.
     if let Some(typed) = form.all("groups").next() {
@@ -168,7 +117,7 @@ async fn save_rights(node: &Node, visit: &Visit, user: &UserView, form: &Form) -
     if Scope::ALL.iter().any(|it| scopes.contains(it) != user.scopes.contains(it)) {
         node.access.set_scopes(&visit.caller, &user.name, scopes).await?;
     }
-    Ok(())
+    Ok(see_user(&user.name, "scopes"))
 }
 
 /// `POST /settings/users/{name}/link`: the page shows it once.
@@ -179,14 +128,11 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
     let console = node.configuration.now().web.console_url.clone().unwrap_or_else(|| host::origin(&node, &parts));
     let link = format!("{console}/sign-in/link/{}", made.code.reveal());
     let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
-    let link_until = made.expires.rfc3339();
-    page::render(&OneUser { page, user, wrong: String::new(), done: "", link, link_until })
+    page::render(&OneUser { page, user, done: "", link: Some((link, made.expires.rfc3339())) })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let user = one(&node, &uri)?;
-    match node.access.remove_user(&visit.caller, &user.name).await {
-        Ok(()) => Ok(page::see_other("/settings/users?done=removed")),
-        Err(error) => again(&node, &visit, user, &error.into()),
-    }
+    node.access.remove_user(&visit.caller, &user.name).await?;
+    Ok(page::see_other("/settings/users?done=removed"))
 }

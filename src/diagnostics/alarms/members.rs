@@ -86,7 +86,7 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
     let to_do = match &stranger {
         Some(stranger) => to_do(Some(stranger.kind), name),
         None => format!(
-            "Start it again: on {name}, `systemctl start ringfort`. If it runs but has a new address, run `ringfort \
+            "Start it again: on {name}, `systemctl restart ringfort`. If it runs but has a new address, run `ringfort \
              members find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace \
              {name}`) or remove it (`ringfort remove {name}`)."
         ),
@@ -124,7 +124,7 @@ fn describe_trouble(trouble: &Trouble) -> String {
 }
 
 fn to_do(kind: Option<Kind>, name: &str) -> String {
-    let start = format!("Start it again: on {name}, `systemctl start ringfort`.");
+    let start = format!("Start it again: on {name}, `systemctl restart ringfort`.");
     match kind {
         Some(Kind::Refused) => format!("{start} Then look why it ended: `ringfort crashes`."),
         None | Some(Kind::NoAnswer | Kind::Other) => {

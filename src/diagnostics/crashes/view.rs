@@ -8,11 +8,13 @@ use serde::{Deserialize, Serialize};
 use crate::crashes;
 use crate::crashes::CrashReports;
 use ringfort_base::id::NodeId;
+use ringfort_base::limits::CRASH_COPIES;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::search::CrashSearch;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
 
 /// Enough for the reports of every node of a large cluster.
 const SHOWN_MAX: usize = 5000;
@@ -70,6 +72,28 @@ impl CrashQuery {
 impl CrashReports {
     pub(crate) async fn all(&self) -> CrashesView {
         self.matching(&CrashQuery::default()).await
+    }
+
+    /// The latest report since then of a machine's process that has ended.
+    pub(crate) async fn latest_crash(&self, since_ms: u64) -> Option<Short> {
+        const CLOCK_TOLERANCE_MS: u64 = 60_000;
+
+        // A report that a wrong clock has dated in the future would stay the latest until then.
+        let until_ms = ringfort_base::time::WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
+        let query = CrashQuery { since_ms: Some(since_ms), until_ms: Some(until_ms), ..CrashQuery::default() };
+
+        // In a small cluster each machine has a copy of every report.
+        let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
+            self.matching(&query).await.crashes.into_iter().map(|view| view.crash).collect()
+        } else {
+            let (files, doing) = (self.crash_files(), "listing crash reports");
+            let list = move || files.made_since(since_ms).map_err(|source| NodeError::Io { doing, source });
+            let listed = worker::block(doing, list).await;
+            listed.inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash")).unwrap_or_default()
+        };
+
+        // Times in RFC 3339 and UTC sort as text.
+        reports.into_iter().filter(|it| it.fatal && query.takes(it)).max_by(|one, other| one.at.cmp(&other.at))
     }
 
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {

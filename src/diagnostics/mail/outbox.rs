@@ -110,8 +110,8 @@ impl Outbox {
     }
 
     /// Writes one file per recipient, with the address in its first line. A retry for one then sends no duplicate to
-    /// the others.
-    pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<(), NodeError> {
+    /// the others. Returns the files.
+    pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<Vec<PathBuf>, NodeError> {
         // File names sort in the order of writing.
         let prefix =
             format!("{:016x}-{:08x}", WallTime::now().as_millis(), self.queued.fetch_add(1, Ordering::Relaxed));
@@ -120,23 +120,30 @@ impl Outbox {
         let failed = |source| NodeError::Io { doing: "queueing a mail", source };
         worker::block("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(failed)?;
-            for (place, to) in people.into_iter().enumerate() {
-                let text = [to.as_bytes(), b"\n", &mail].concat();
-                data_dir::write_whole(&directory.join(format!("{prefix}-{place}.mail")), &text).map_err(failed)?;
-            }
-            Ok(())
+            let write = |(place, to): (usize, String)| {
+                let file = directory.join(format!("{prefix}-{place}.mail"));
+                data_dir::write_whole(&file, &[to.as_bytes(), b"\n", &mail].concat()).map(|()| file).map_err(failed)
+            };
+            people.into_iter().enumerate().map(write).collect()
         })
         .await
     }
 
-    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a mail.
-    pub(super) async fn send(&self, options: &MailOptions, trusted: Time, checks_login: bool) {
+    /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a mail. Returns the
+    /// files of those that the relay has refused for good, each with its reason.
+    pub(super) async fn send(
+        &self,
+        options: &MailOptions,
+        trusted: Time,
+        checks_login: bool,
+    ) -> Vec<(PathBuf, String)> {
+        let mut given_up = Vec::new();
         let directory = self.directory.clone();
         let given = options.clone();
         let look = move || {
             Ok((queue::waiting(&directory, trusted, WallTime::now().as_millis()), given.password().ok().flatten()))
         };
-        let Ok((found, password)) = worker::block("looking for mail", look).await else { return };
+        let Ok((found, password)) = worker::block("looking for mail", look).await else { return given_up };
         let needs_check = {
             let mut troubles = self.troubles.lock();
             let under = Some((options.clone(), password));
@@ -145,7 +152,7 @@ impl Outbox {
             }
             troubles.waits.retain(|path, _| found.contains(path));
             if troubles.blocked.as_ref().is_some_and(Wait::lasts) {
-                return;
+                return given_up;
             }
             let is_due = troubles.logged_in.is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
             troubles.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
@@ -164,7 +171,8 @@ impl Outbox {
             match troubles.note(result) {
                 Some(Failure { kind: Kind::Never, why }) => {
                     tracing::warn!(why, "a mail is given up");
-                    troubles.given_up = Some((time::mono(), why));
+                    troubles.given_up = Some((time::mono(), why.clone()));
+                    given_up.push((path, why));
                 }
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
@@ -172,10 +180,11 @@ impl Outbox {
                     troubles.waits.insert(path, wait);
                 }
                 // The next mail would fail in the same way.
-                None if troubles.blocked.is_some() => return,
+                None if troubles.blocked.is_some() => break,
                 None => {}
             }
         }
+        given_up
     }
 
     /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login pauses this too.

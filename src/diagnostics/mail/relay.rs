@@ -13,7 +13,7 @@ use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParame
 use ringfort_proto::control::difference::private;
 
 use ringfort_net::{resolve, roots};
-use ringfort_runtime::settings::mail::{MailOptions, place};
+use ringfort_runtime::settings::mail::{MailOptions, Security, place};
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay delays alarms.
@@ -62,14 +62,19 @@ impl Relay {
         work: impl FnOnce(&mut Self) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let unreached = |why: String| Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)));
-        let (host, port, is_wrapped) =
+        let (host, port, security) =
             place(&options.server).ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
+        if security == Security::None && !options.user.is_empty() {
+            let why = "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`";
+            return Err(Kind::Login.because(why));
+        }
+
         let addresses = resolve::resolve(&host, port).await.map_err(|error| unreached(words(error)))?;
         let options = options.clone();
         let talking = move || {
             let mut last = "it has no address".to_owned();
             for address in addresses {
-                match (Way { options: &options, host: &host, address, is_wrapped, patience }).connect() {
+                match (Way { options: &options, host: &host, address, security, patience }).connect() {
                     Ok(connection) => return Ok(work(&mut Self { connection, options })),
                     Err(why) => last = why,
                 }
@@ -164,7 +169,7 @@ struct Way<'w> {
     options: &'w MailOptions,
     host: &'w str,
     address: SocketAddr,
-    is_wrapped: bool,
+    security: Security,
     patience: Duration,
 }
 
@@ -172,8 +177,8 @@ impl Way<'_> {
     fn connect(&self) -> Result<SmtpConnection, String> {
         let MailOptions { user, authorities, .. } = self.options;
         // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no authority has signed.
-        let is_local = self.address.ip().is_loopback() && user.is_empty() && !self.is_wrapped;
-        if is_local && authorities.is_none() {
+        let is_local = self.address.ip().is_loopback() && user.is_empty() && self.security == Security::StartTls;
+        if self.security == Security::None || (is_local && authorities.is_none()) {
             return self.greet(None).map_err(|error| self.explained(&error));
         }
         let roots = roots::load(authorities.as_deref()).map_err(|error| format!("{error}; give them in `mail_ca`"))?;
@@ -209,8 +214,8 @@ impl Way<'_> {
     }
 
     fn secure(&self, tls: &TlsParameters, may_be_plain: bool) -> Result<SmtpConnection, Error> {
-        let mut connection = self.greet(self.is_wrapped.then_some(tls))?;
-        if !self.is_wrapped && (connection.can_starttls() || !may_be_plain) {
+        let mut connection = self.greet((self.security == Security::Tls).then_some(tls))?;
+        if self.security == Security::StartTls && (connection.can_starttls() || !may_be_plain) {
             connection.starttls(tls, &ClientId::Domain(self.options.host.clone()))?;
         }
         Ok(connection)
@@ -222,6 +227,11 @@ impl Way<'_> {
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
                 "; many relays listen on port 25: add :25".to_owned()
             }
+            // lettre has no other mark for a missing STARTTLS than that the client gave up.
+            _ if self.security == Security::StartTls && (error.is_client() || is_tls_failure(error)) => format!(
+                "; if this relay has no usable TLS and your network is trusted, set `mail_server` to smtp+plain://HOST:{}",
+                self.address.port()
+            ),
             Some(_) | None => String::new(),
         };
         format!("{}: {}{advice}", self.address, said(error))
@@ -229,10 +239,18 @@ impl Way<'_> {
 }
 
 /// lettre reports a failed handshake as a network error that wraps the error of rustls.
-fn is_of_certificate(error: &Error) -> bool {
+fn tls_error(error: &Error) -> Option<&rustls::Error> {
     let mut causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
-    let tls = causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref());
-    matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
+    causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
+}
+
+fn is_of_certificate(error: &Error) -> bool {
+    matches!(tls_error(error), Some(rustls::Error::InvalidCertificate(_)))
+}
+
+/// 454 is "TLS not available" (RFC 3207 §4).
+fn is_tls_failure(error: &Error) -> bool {
+    tls_error(error).is_some() || error.status().map(u16::from) == Some(454)
 }
 
 fn refused(error: &Error) -> Failure {

@@ -7,6 +7,7 @@ use super::view::{OutcomesView, SeriesView};
 use super::{HISTORY_REQUEST_TIMEOUT, Trends, evidence};
 use crate::timeline::Filter;
 use ringfort_base::time::{self, WallTime};
+use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::causes;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::history::{History, Merged, PARTS};
@@ -25,6 +26,8 @@ const DAY_S: u64 = 86_400;
 pub struct Snapshot {
     pub view: OutcomesView,
     pub traffic: Traffic,
+    /// The latest crash of a machine within the last day.
+    pub crash: Option<Short>,
     pub at_ms: u64,
 }
 
@@ -70,10 +73,11 @@ impl Trends {
     pub async fn collect(&self) -> Result<Arc<Snapshot>, NodeError> {
         let _guard = self.comparing.lock().await;
         let at_ms = WallTime::now().as_millis();
-        let ((counts, unanswered), times, dependencies) = tokio::join!(
+        let ((counts, unanswered), times, dependencies, crash) = tokio::join!(
             self.gather(0..PARTS),
             async { self.gather(PARTS..2 * PARTS).await.0 },
-            self.gather_dependencies()
+            self.gather_dependencies(),
+            self.crash_reports.latest_crash(at_ms.saturating_sub(DAY_S * 1000)),
         );
 
         let compare = move || {
@@ -90,7 +94,7 @@ impl Trends {
             view.changes = site.explain(causes, entries);
         }
 
-        let snapshot = Arc::new(Snapshot { view, traffic, at_ms });
+        let snapshot = Arc::new(Snapshot { view, traffic, crash, at_ms });
         self.cache.lock().latest = Some((time::mono(), Arc::clone(&snapshot)));
         Ok(snapshot)
     }

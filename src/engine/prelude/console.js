@@ -14,6 +14,7 @@ const DEPTH_MAX = 4;
 /** In one argument, over all levels. */
 const MEMBERS_MAX = 100;
 const NESTED_TEXT_MAX = 200;
+const CAUSES_MAX = 4;
 
 /** @type {(text: string) => string} */
 const cut = (text) => (text.length > NESTED_TEXT_MAX ? `${text.slice(0, NESTED_TEXT_MAX)}…` : text);
@@ -64,6 +65,15 @@ function show(value, walk) {
   return text;
 }
 
+/** @type {(error: unknown, walk: Walk) => string} */
+function showError(error, walk) {
+  if (!(error instanceof Error)) return `${show(error, { parents: [], room: MEMBERS_MAX })}\n`;
+
+  const causes = [...("cause" in error ? [error.cause] : []), ...(error instanceof AggregateError ? error.errors : [])];
+  const shown = causes.map((cause) => (walk.room-- > 0 ? `Caused by ${showError(cause, walk)}` : ""));
+  return `${error.name}: ${error.message}\n${error.stack ?? ""}${shown.join("")}`;
+}
+
 /** @typedef {Parameters<Native["log"]>[0]} Level */
 
 /** @type {(level: Level, value: unknown) => string} */
@@ -72,7 +82,7 @@ function partOf(level, value) {
   try {
     if (!(value instanceof Error)) return show(value, { parents: [], room: MEMBERS_MAX });
     if (level === "error") native.noteLogged(value);
-    return `${value.name}: ${value.message}\n${value.stack ?? ""}`;
+    return showError(value, { parents: [], room: CAUSES_MAX });
   } catch {
     return "[unreadable]";
   }

@@ -12,7 +12,7 @@ use ringfort_base::{schema, time};
 use ringfort_kv::list::Range;
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::rejection::{Reason, invalid_field};
 use ringfort_proto::control::{Applied, Command, State};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
@@ -113,7 +113,7 @@ impl Document {
     }
 
     pub fn parse(&self) -> Result<Definition, NodeError> {
-        let invalid = |field: &str, why: String| Reason::Invalid.because(format!("{field}: {why}"));
+        let invalid = |field: &str, why: String| invalid_field(field, why);
         let patterns = |field: &str, texts: &[String]| {
             texts.iter().map(|text| Pattern::parse(text).map_err(|why| invalid(field, why))).collect::<Result<_, _>>()
         };

@@ -144,7 +144,9 @@ impl Queues {
         which: TargetJobs,
     ) -> Result<JobsChanged, NodeError> {
         match (order, which) {
-            (JobCommand::Cancel, _) => self.apply_command_step(queue, key, Step::Order(order, which)).await,
+            (JobCommand::Cancel | JobCommand::RetryNow, _) => {
+                self.apply_command_step(queue, key, Step::Order(order, which)).await
+            }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
             (JobCommand::Drop, TargetJobs::All) => {
                 let in_row = self.apply_command_step(queue, key, Step::Order(order, which)).await?;

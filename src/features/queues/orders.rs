@@ -1,4 +1,4 @@
-//! Lists the jobs of a group and the dead jobs of a queue, and retries, drops or cancels them.
+//! Lists the jobs of a group and the waiting or dead jobs of a queue, and retries, drops or cancels them.
 
 use std::collections::BTreeSet;
 
@@ -10,14 +10,16 @@ use super::view::{JobView, Jobs};
 use super::{Queue, Queues, check_access, corrupt_row_error};
 use crate::indexes::query::Query;
 use ringfort_base::codec;
+use ringfort_kv::list::Found;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{JobCommand, Step, TargetJobs};
-use ringfort_proto::queue::{DIED_FIELD, archive, options};
+use ringfort_proto::queue::{DIED_FIELD, READY_FIELD, archive, options};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -30,7 +32,7 @@ pub const PAGE_GROUPS_MAX: usize = 100;
 pub struct JobSelection {
     pub id: Option<String>,
     pub group: Option<String>,
-    /// Selects all dead jobs. Not allowed for `cancel`.
+    /// Selects all dead jobs. Only for `dead/retry` and `dead/drop`.
     pub all: bool,
 }
 
@@ -76,6 +78,7 @@ impl JobSelection {
             _ if order == JobCommand::Cancel => {
                 Err(invalid("give either `id` or `group`; to cancel all jobs, remove the bucket"))
             }
+            _ if order == JobCommand::RetryNow => Err(invalid("give either `id` or `group`")),
             (None, None, true) => Ok((None, None, TargetJobs::All)),
             _ => Err(invalid("give exactly one of `id`, `group` and `all`")),
         }
@@ -102,13 +105,43 @@ impl Queues {
         Ok(row.dead.iter().any(|job| job.id == id.job) || self.read_archived(queue, &id).await?.is_some())
     }
 
-    /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
-    pub async fn list_dead_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+    /// Reads up to `limit` rows by an index of times, the latest first.
+    async fn read_page(
+        &self,
+        queue: &Queue,
+        index: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Found, NodeError> {
         let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
         let after = after.filter(|text| !text.is_empty()).map(cursor).transpose()?;
         let query =
-            Query { index: DIED_FIELD.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
-        let found = self.indexes.query(&queue.name, &query).await?;
+            Query { index: index.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
+        self.indexes.query(&queue.name, &query).await
+    }
+
+    /// Lists the jobs of up to `limit` groups that are not dead. The group that must wait longest comes first, so that a
+    /// backlog does not hide the jobs that keep failing.
+    pub async fn list_waiting_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+        let found = self.read_page(queue, READY_FIELD, after, limit).await?;
+
+        let mut jobs = Vec::new();
+        for (listed, object) in &found.rows {
+            let mut row = decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?;
+            row.advance_to(self.cluster.time_or_own());
+
+            let key = String::from_utf8_lossy(&listed.key);
+            let states: Vec<_> = row.states().collect();
+            jobs.extend(
+                row.jobs.into_iter().zip(states).map(|(job, state)| JobView::from_stored(&key, job, Some(state))),
+            );
+        }
+        Ok(Jobs { jobs, next: found.next.map(|next| codec::base64url(&next)) })
+    }
+
+    /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
+    pub async fn list_dead_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+        let found = self.read_page(queue, DIED_FIELD, after, limit).await?;
 
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {
@@ -135,6 +168,9 @@ impl Queues {
         let (group, key, which) = selection.parse(order)?;
         check_access(caller, Need::Data, name, group.as_deref())?;
         let queue = self.by_name(name).await?;
+        if order == JobCommand::RetryNow {
+            Box::pin(self.control.require_level(caller, Level::FOUR)).await?;
+        }
 
         // Cancels by programs are not audited, because they can be as frequent as puts. The audit entry omits the
         // group's name, which may be personal data.
@@ -143,6 +179,7 @@ impl Queues {
                 JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
                 JobCommand::Drop => (AuditAction::DeleteData, "drops dead jobs"),
                 JobCommand::Cancel => (AuditAction::DeleteData, "cancels jobs"),
+                JobCommand::RetryNow => (AuditAction::WriteData, "retries waiting jobs"),
             };
             let scope_text = match which {
                 TargetJobs::One(job) => format!("job {}", String::from(job)),
@@ -163,7 +200,10 @@ impl Queues {
         };
         match outcome {
             // A retry or drop takes several steps, so it may have been applied in part.
-            Err(error) if order != JobCommand::Cancel && !matches!(error, NodeError::Corrupt { .. }) => {
+            Err(error)
+                if matches!(order, JobCommand::Retry | JobCommand::Drop)
+                    && !matches!(error, NodeError::Corrupt { .. }) =>
+            {
                 Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })
             }
             outcome => outcome,

@@ -79,7 +79,7 @@ pub struct JobView {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct Jobs {
     pub jobs: Vec<JobView>,
-    /// Pass this as `after` to get the next page of dead jobs.
+    /// Pass this as `after` to get the next page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }

@@ -42,6 +42,9 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
     let mut response = Response::new(Body::empty());
     *response.headers_mut() = HeaderMap::with_capacity(12);
     match range::wanted(request.headers(), etag.as_bytes(), size) {
+        _ if etag::is_excluded(request.headers(), etag.as_bytes()) => {
+            *response.status_mut() = StatusCode::PRECONDITION_FAILED;
+        }
         _ if etag::is_known(request.headers(), etag.as_bytes()) => *response.status_mut() = StatusCode::NOT_MODIFIED,
         Wanted::Unsatisfiable => return Ok(range::unsatisfiable(size)),
         Wanted::Whole => *response.body_mut() = body.clone().into(),

@@ -100,7 +100,9 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         Code::AccessRefused => {
             (("/settings/tokens", "Settings › Tokens"), None, "The audit shows who changed tokens and fleets.")
         }
-        Code::RequestsRefused => (REFUSED, None, "The table of refusals has each reason."),
+        Code::RequestsRefused => {
+            (REFUSED, None, "See the table of refusals, in that machine's own console if it does not answer.")
+        }
         Code::TaskFailing => {
             (("/tasks", "App › Tasks"), Some(ResourceKind::Task), "The task's ledger has the details of each run.")
         }

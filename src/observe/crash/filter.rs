@@ -6,11 +6,12 @@ use crate::crash::Report;
 use crate::logline::filter;
 use crate::logline::filter::SearchError;
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
+use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::CrashSearch;
 
 #[derive(Debug)]
 pub struct Filter {
-    text: Option<String>,
+    text: Option<Phrase>,
     regex: Option<meta::Regex>,
 }
 
@@ -22,7 +23,7 @@ impl Filter {
             }
         }
         let regex = search.regex.as_deref().map(filter::compile).transpose()?;
-        Ok(Self { text: search.text.as_deref().map(str::to_lowercase), regex })
+        Ok(Self { text: search.text.as_deref().map(Phrase::new), regex })
     }
 
     /// Whether every report matches.
@@ -34,7 +35,7 @@ impl Filter {
     /// Searches the kind, reason, backtrace, log and the other texts.
     #[must_use]
     pub fn fits(&self, report: &Report) -> bool {
-        self.says(report, &|said| self.text.as_ref().is_none_or(|text| said.to_lowercase().contains(text)))
+        self.says(report, &|said| self.text.as_ref().is_none_or(|text| text.is_in(said)))
             && self.says(report, &|said| self.regex.as_ref().is_none_or(|regex| regex.is_match(said)))
     }
 

@@ -6,6 +6,7 @@ use regex_automata::{MatchKind, Span, meta};
 
 use crate::logline::{Record, head, path_mark};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
+use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
@@ -25,8 +26,11 @@ pub enum SearchError {
 #[derive(Debug)]
 pub struct Filter {
     search: LineSearch,
+    phrase: Phrase,
     regex: Option<meta::Regex>,
-    /// Finds bytes that every matching encoded line contains.
+    /// Finds a word of the phrase in every matching encoded line that has no accents.
+    written_word: Option<meta::Regex>,
+    /// Finds bytes that every encoded line contains which matches `regex`.
     written: Option<Prefilter>,
     pub after: Option<Key>,
     pub before: Option<Key>,
@@ -40,12 +44,10 @@ impl Filter {
             }
         }
         let regex = search.regex.as_deref().map(compile).transpose()?;
-        let written = match (&search.text, &search.regex) {
-            (Some(text), _) => written_text(text),
-            (None, Some(regex)) => written_regex(regex),
-            (None, None) => None,
-        };
-        Ok(Self { search, regex, written, after, before })
+        let written = search.regex.as_deref().and_then(written_regex);
+
+        let text = search.text.as_deref().unwrap_or_default();
+        Ok(Self { phrase: Phrase::new(text), written_word: written_word(text)?, search, regex, written, after, before })
     }
 
     /// The number of the least important level that matches.
@@ -79,6 +81,7 @@ impl Filter {
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
         let span = Span { start: 0, end: bytes.len() };
         self.written.as_ref().is_none_or(|written| written.find(bytes, span).is_some())
+            && self.written_word.as_ref().is_none_or(|word| word.is_match(bytes) || !bytes.is_ascii())
     }
 
     /// Whether an encoded line matches.
@@ -88,7 +91,7 @@ impl Filter {
         if head.level.number() > self.level_max() || !self.may_be_in(line) {
             return false;
         }
-        if self.search.target.is_none() && self.search.text.is_none() && self.regex.is_none() {
+        if self.search.target.is_none() && self.phrase.is_empty() && self.regex.is_none() {
             return true;
         }
         Record::parse(line).is_some_and(|record| self.fits_record(&record))
@@ -114,7 +117,7 @@ impl Filter {
         self.fits_key(record.key())
             && record.level.number() <= self.level_max()
             && self.search.target.as_ref().is_none_or(under)
-            && self.search.text.as_ref().is_none_or(|text| says(&|said| said.contains(text.as_str())))
+            && (self.phrase.is_empty() || self.phrase.is_in(&as_shown(record)))
             && self.regex.as_ref().is_none_or(|regex| says(&|said| regex.is_match(said)))
     }
 }
@@ -136,11 +139,21 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
     })
 }
 
-/// Searches for the text in its JSON-escaped form.
-fn written_text(text: &str) -> Option<Prefilter> {
-    let written = serde_json::to_string(text).ok()?;
-    let inner = written.strip_prefix('"')?.strip_suffix('"')?;
-    (!inner.is_empty()).then(|| Prefilter::new(MatchKind::LeftmostFirst, &[inner.as_bytes()])).flatten()
+/// A line as the console and `ringfort logs` show it, so that a part which was copied from there matches.
+fn as_shown(record: &Record) -> String {
+    let fields = String::from_iter(record.fields.iter().map(|(name, value)| format!(" {name}={value}")));
+    let spans = record.spans.join(" › ");
+    let console = match (record.fields.get("by"), record.fields.get("what")) {
+        (Some(by), Some(what)) => format!("{by}: {what}"),
+        _ => format!("{spans} ·{fields}"),
+    };
+    format!("{} {spans}{fields}\n{console}", record.message)
+}
+
+/// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change a word.
+fn written_word(text: &str) -> Result<Option<meta::Regex>, SearchError> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    words.max_by_key(|word| word.len()).map(|word| compile(&format!("(?i){word}"))).transpose()
 }
 
 /// Searches for the prefix of every match, if JSON escaping cannot have changed it.

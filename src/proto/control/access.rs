@@ -4,6 +4,7 @@ use crate::migrate::Rule;
 use std::collections::BTreeSet;
 
 use crate::access::scope::Scope;
+use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
@@ -13,6 +14,8 @@ const TOKENS_MAX: usize = 10_000;
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
+/// The same for a user of only the app's pages. The terminals of a depot often share one login.
+pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
 /// The size of one user's groups. It keeps those of all users at 4 MiB.
 const GROUPS_BYTES_MAX: usize = 4096;
 
@@ -189,9 +192,12 @@ impl State {
     }
 
     pub(super) fn add_session(&mut self, key: SessionKey, session: Session) -> Result<Applied, Refused> {
-        if !self.users.contains_key(&session.user) {
+        let Some(user) = self.users.get(&session.user) else {
             return Err(Refused::NotFound { what: "user", name: session.user });
-        }
+        };
+        let is_of_app = user.scopes.iter().all(|scope| matches!(scope, Scope::App | Scope::AppRead));
+        let max = if is_of_app && self.level() >= Level::FOUR { APP_USER_SESSIONS_MAX } else { USER_SESSIONS_MAX };
+
         self.sessions.retain(|_, known| known.expires_ms > session.made_ms);
         let mut mine: Vec<_> = self
             .sessions
@@ -200,7 +206,7 @@ impl State {
             .map(|(k, known)| (known.made_ms, *k))
             .collect();
         mine.sort_unstable();
-        let too_many = (mine.len() + 1).saturating_sub(USER_SESSIONS_MAX);
+        let too_many = (mine.len() + 1).saturating_sub(max);
         for (_, oldest) in mine.into_iter().take(too_many) {
             self.sessions.remove(&oldest);
         }

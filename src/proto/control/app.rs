@@ -8,7 +8,7 @@ use crate::app::{
 };
 use crate::cluster::ring::layout::Layout;
 use crate::control::format::Level;
-use crate::control::rejection::Reason;
+use crate::control::rejection::{Reason, invalid_field};
 use crate::control::secret::Secret;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::hub::OfferKind;
@@ -208,7 +208,7 @@ impl State {
         };
 
         if !(1..=SECRET_BYTES_MAX).contains(&value.reveal().len()) {
-            return Err(Reason::Invalid.because(format!("value: a secret has 1 to {SECRET_BYTES_MAX} bytes")));
+            return Err(invalid_field("value", format!("a secret has 1 to {SECRET_BYTES_MAX} bytes")));
         }
         if secrets.len() >= SECRETS_MAX && !secrets.contains_key(&name) {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));

@@ -3,7 +3,7 @@
 use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rejection::Reason;
+use super::rejection::{Reason, invalid_field};
 use super::secret::Secret;
 use super::{Applied, Bucket, Refused, State};
 use crate::kv::bucket::{self, Kind};
@@ -104,7 +104,7 @@ impl State {
             return Err(Reason::Full.because(format!("there are {SINKS_MAX} sinks already; remove one first")));
         }
         if !(1..=BUCKETS_MAX).contains(&buckets.len()) {
-            return Err(Reason::Invalid.because(format!("buckets: name 1 to {BUCKETS_MAX}")));
+            return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
         if let Some(missing) = buckets.iter().find(|it| !self.visible_buckets().any(|(name, _)| name == *it)) {
             return Err(Refused::NotFound { what: "bucket", name: missing.clone() });

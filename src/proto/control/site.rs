@@ -5,7 +5,7 @@ use crate::app::DeclaredBuckets;
 use crate::migrate::Rule;
 use std::collections::BTreeMap;
 
-use super::rejection::Reason;
+use super::rejection::{Reason, invalid_field};
 use super::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
@@ -82,11 +82,11 @@ impl State {
 
     fn check_terms(&self, terms: &Terms) -> Result<(), Refused> {
         if !(1..=BUCKETS_MAX).contains(&terms.buckets.len()) {
-            return Err(Reason::Invalid.because(format!("buckets: name 1 to {BUCKETS_MAX}")));
+            return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
         for name in &terms.buckets {
             if key::check_bucket_name(name).is_err() || super::restore::is_marker(name) {
-                return Err(Reason::Invalid.because(format!("buckets: `{}` is no bucket name", name.escape_debug())));
+                return Err(invalid_field("buckets", format!("`{}` is no bucket name", name.escape_debug())));
             }
             self.buckets
                 .get(name)

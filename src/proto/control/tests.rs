@@ -98,6 +98,19 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
 }
 
 #[test]
+fn many_terminals_can_share_a_user_of_the_app() {
+    let mut state = begun();
+    state.apply(put("depot", user(&[Scope::App], "x"))).unwrap();
+    state.apply(put("ann", user(&[Scope::App, Scope::Operate], "x"))).unwrap();
+
+    for key in 1..=100 {
+        state.apply(session("depot", key, u64::from(key))).unwrap();
+        state.apply(session("ann", key + 100, u64::from(key))).unwrap();
+    }
+    assert_eq!(state.sessions.len(), 100 + USER_SESSIONS_MAX);
+}
+
+#[test]
 fn sessions_are_few_and_expired_ones_go() {
     let mut state = begun();
     state.apply(put("ann", user(&[Scope::Admin], "x"))).unwrap();

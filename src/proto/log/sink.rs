@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::entry::SinkId;
 use crate::control::Refused;
-use crate::control::rejection::Reason;
+use crate::control::rejection::invalid_field;
 use crate::control::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
@@ -175,15 +175,11 @@ pub enum SinkCommand {
     },
 }
 
-fn invalid(field: &str, why: impl std::fmt::Display) -> Refused {
-    Reason::Invalid.because(format!("{field}: {why}"))
-}
-
 fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Refused> {
     match text.map(str::trim) {
         None | Some("") => Ok(default_ms),
         Some("0" | "0s") => Ok(0),
-        Some(text) => units::parse_duration_ms(text).map_err(|why| invalid(field, why)),
+        Some(text) => units::parse_duration_ms(text).map_err(|why| invalid_field(field, why)),
     }
 }
 
@@ -207,13 +203,13 @@ impl Document {
             return Ok(None);
         }
         if definition.http_url().is_none() {
-            return Err(invalid("authorization", "it is for a sink with a URL"));
+            return Err(invalid_field("authorization", "it is for a sink with a URL"));
         }
         if text.len() > AUTHORIZATION_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-            return Err(invalid("authorization", "it is one line of at most 4 KiB in ASCII"));
+            return Err(invalid_field("authorization", "it is one line of at most 4 KiB in ASCII"));
         }
         if text.to_ascii_lowercase().starts_with("authorization:") {
-            return Err(invalid("authorization", "leave the name of the header out"));
+            return Err(invalid_field("authorization", "leave the name of the header out"));
         }
         Ok(Some(Secret::new(if text.contains(' ') { text.to_owned() } else { format!("Bearer {text}") })))
     }
@@ -224,22 +220,23 @@ impl Document {
         let url = (to != PULL).then(|| to.to_owned());
         let is_http = url.is_some() && crate::app::export_of(to).is_none();
         if is_http && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
-            return Err(invalid("to", "write `pull`, or a URL such as https://erp.example/in, or app:NAME"));
+            return Err(invalid_field("to", "write `pull`, or a URL such as https://erp.example/in, or app:NAME"));
         }
         if (url.is_none() && self.single) || (!is_http && self.secret.is_some()) {
-            return Err(invalid("to", "`single` and `secret` are for a sink with a URL"));
+            let field = if self.secret.is_some() { "secret" } else { "single" };
+            return Err(invalid_field(field, "`single` and `secret` are for a sink with a URL"));
         }
         if self.secret.as_ref().is_some_and(|secret| signing_key(secret).is_none()) {
             let why = "write `whsec_` and at least 16 bytes in base64, or leave it out to get a new one";
-            return Err(invalid("secret", why));
+            return Err(invalid_field("secret", why));
         }
         let keep_ms = duration("keep", self.keep.as_deref(), default.keep_ms)?;
         if keep_ms > KEEP_MS_MAX {
-            return Err(invalid("keep", "at most 30d"));
+            return Err(invalid_field("keep", "at most 30d"));
         }
         let behind_ms = duration("behind", self.behind.as_deref(), default.behind_ms)?;
         if behind_ms < 1000 {
-            return Err(invalid("behind", "at least 1s"));
+            return Err(invalid_field("behind", "at least 1s"));
         }
         Ok(Definition { url, single: self.single, keep_ms, behind_ms })
     }

@@ -207,7 +207,7 @@ impl Job {
         self.wait.is_some_and(|wait| now_ms < wait.end())
     }
 
-    fn lease(&self) -> Option<Span> {
+    pub(super) fn lease(&self) -> Option<Span> {
         if self.take.is_some() && !self.failed { self.wait } else { None }
     }
 

@@ -144,6 +144,8 @@ pub enum JobCommand {
     Drop,
     /// Removes jobs that are not dead.
     Cancel,
+    /// Ends the delay or back-off of jobs that are not dead. It needs format level 4.
+    RetryNow,
 }
 
 /// The jobs of a group to which an [`JobCommand`] applies.
@@ -449,6 +451,12 @@ impl Row {
 
     fn apply_command(&mut self, order: JobCommand, which: TargetJobs) -> Reply {
         let is_selected = |job: &Job| which == TargetJobs::All || which == TargetJobs::One(job.id);
+        if order == JobCommand::RetryNow {
+            let is_delayed = |job: &Job| job.is_waiting(self.at) && job.lease().is_none();
+            let delayed = self.jobs.iter_mut().filter(|job| is_selected(job) && is_delayed(job));
+            return Reply::Ordered { jobs: delayed.filter_map(|job| job.wait.take()).count(), left: 0 };
+        }
+
         let list = if order == JobCommand::Cancel { &mut self.jobs } else { &mut self.dead };
         let selected = list.iter().filter(|job| is_selected(job)).count();
         if order != JobCommand::Retry {

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::rejection::Reason;
+use crate::control::rejection::{Reason, invalid_field};
 use crate::control::secret::Secret;
 use crate::control::{Refused, restore};
 use crate::kv::key::check_bucket_name;
@@ -121,7 +121,7 @@ pub struct Document {
 
 #[must_use]
 pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Refused {
-    Reason::Invalid.because(format!("{field}: {reason}"))
+    invalid_field(field, reason)
 }
 
 impl Mode {

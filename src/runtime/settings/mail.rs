@@ -15,7 +15,7 @@ use ringfort_proto::control::settings::MAIL_SERVER;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
-    /// `smtps://` for implicit TLS or `smtp://` for STARTTLS, followed by HOST or HOST:PORT.
+    /// The scheme of a [`Security`], followed by HOST or HOST:PORT.
     pub server: String,
     pub user: String,
     password: Option<Password>,
@@ -40,16 +40,32 @@ enum Password {
     OfCluster(Secret),
 }
 
-/// Parses a relay's URL into host, port, and whether it uses implicit TLS.
-pub fn place(server: &str) -> Option<(String, u16, bool)> {
-    let (scheme, rest) = server.trim_end_matches('/').split_once("://")?;
-    let is_wrapped = scheme == "smtps";
+/// How the connection to a relay is protected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Security {
+    /// `smtps://`
+    Tls,
+    /// `smtp://`
+    StartTls,
+    /// `smtp+plain://`
+    None,
+}
+
+/// Parses a relay's URL into host, port and security.
+pub fn place(server: &str) -> Option<(String, u16, Security)> {
+    let (security, default_port, rest) = match server.trim_end_matches('/').split_once("://")? {
+        ("smtps", rest) => (Security::Tls, 465, rest),
+        ("smtp", rest) => (Security::StartTls, 587, rest),
+        ("smtp+plain", rest) => (Security::None, 25, rest),
+        _ => return None,
+    };
     let (host, port) = match rest.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
         Some((host, port)) => (host, port.parse().ok()?),
-        None => (rest, if is_wrapped { 465 } else { 587 }),
+        None => (rest, default_port),
     };
+
     let is_host = !host.is_empty() && !host.contains([' ', '/', '?']);
-    is_host.then(|| (host.trim_matches(['[', ']']).to_owned(), port, is_wrapped))
+    is_host.then(|| (host.trim_matches(['[', ']']).to_owned(), port, security))
 }
 
 fn mailbox(text: &str) -> Result<Mailbox, String> {
@@ -159,7 +175,7 @@ pub fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{MailOptions, place};
+    use super::{MailOptions, Security, place};
     use ringfort_config::Config;
     use ringfort_proto::control::secret::Secret;
 
@@ -211,9 +227,10 @@ mod tests {
 
     #[test]
     fn a_relay_has_a_host_and_a_port() {
-        assert_eq!(place("smtp://a.example/"), Some(("a.example".to_owned(), 587, false)));
-        assert_eq!(place("smtps://[::1]"), Some(("::1".to_owned(), 465, true)));
-        assert_eq!(place("smtp://[::1]:25"), Some(("::1".to_owned(), 25, false)));
+        assert_eq!(place("smtp://a.example/"), Some(("a.example".to_owned(), 587, Security::StartTls)));
+        assert_eq!(place("smtps://[::1]"), Some(("::1".to_owned(), 465, Security::Tls)));
+        assert_eq!(place("smtp://[::1]:25"), Some(("::1".to_owned(), 25, Security::StartTls)));
+        assert_eq!(place("smtp+plain://relay"), Some(("relay".to_owned(), 25, Security::None)));
         assert_eq!((place("smtp://a:b"), place("smtp://:25")), (None, None));
     }
 }

@@ -15,7 +15,7 @@ use ringfort_config::Source;
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::rejection::{Reason, invalid_field};
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, S3_URL};
 use ringfort_proto::control::{Command, State};
@@ -61,7 +61,7 @@ pub struct Changed {
 }
 
 fn invalid(key: &str, why: impl std::fmt::Display) -> NodeError {
-    Reason::Invalid.because(format!("{key}: {why}")).into()
+    invalid_field(key, why).into()
 }
 
 fn unknown(key: &str) -> NodeError {
@@ -146,7 +146,8 @@ impl Configuration {
             .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))
             .collect();
         if !words.is_empty() {
-            let level = changes.keys().map(|key| shared::level(key)).max().unwrap_or_default();
+            let level =
+                changes.iter().map(|(key, new)| shared::level(key, &text(new.as_ref()))).max().unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
             let what = format!("changes the settings: {}", words.join("; "));
             self.control.submit_with_text(caller, what, Command::Set(changes)).await?;

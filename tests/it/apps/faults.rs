@@ -8,7 +8,7 @@ use ringfort::cli::client::Client;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::support::apps::{PROBE, ctx, probe, reports, set};
+use crate::support::apps::{PROBE, ctx, probe, reports, set, start_app};
 use crate::support::http::get;
 use crate::support::timing::{assert_within, throttle};
 use crate::support::{bundle, call, eventually, mail};
@@ -184,4 +184,24 @@ async fn no_text_of_a_device_reaches_a_bundle_or_a_mail() {
         assert!(!all.contains(MARKER) && !all.contains("[not declared]\""), "{name}");
     }
     assert!(all.contains("a device sent [withheld]") && all.contains("the own words") && all.contains("app.js:34:"));
+}
+
+#[tokio::test]
+async fn thrown_values_get_a_report_each_and_an_error_keeps_its_cause() {
+    let code = r#"
+        const faults = ["no tariff", { code: "E_BILLING" }, new Error("no bill", { cause: new RangeError("no rate") }),
+            new Error("unreadable", { cause: new Uint8Array(3e6) })];
+        export default { fetch(request) { throw faults[request.url.at(-1)]; } };"#;
+    let (_vendor, _node, owner) = start_app("", code).await;
+    for number in [0, 1, 2, 3, 0] {
+        assert_eq!(get(&owner, &format!("/app/{number}")).await.status, 500);
+    }
+
+    let mut texts = String::new();
+    for report in reports(&owner, 4).await {
+        texts += get(&owner, &format!("/v1/crashes/{}", report["id"].as_str().unwrap())).await.text();
+    }
+    for expected in ["no tariff", "E_BILLING", "no bill", "RangeError: no rate", "Error: unreadable"] {
+        assert!(texts.contains(expected), "{expected} in {texts}");
+    }
 }

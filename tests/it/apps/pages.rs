@@ -348,9 +348,14 @@ async fn packing_refuses_a_key_and_warns_of_pages_that_cannot_work() {
     let warned = vendor.run(&["app", "pack", "--unsigned"]).err;
     assert!(warned.contains("inline script of /404.html") && warned.contains(r#"write "/help/""#), "{warned}");
 
+    vendor.write("dist/styled.html", r#"<link rel="stylesheet" href="a.css" onload="this.media='all'">"#);
+    vendor.write("dist/codec.wasm", "");
+    let warned = vendor.run(&["app", "pack", "--unsigned"]).err;
+    assert!(warned.contains("`onload` in /styled.html") && warned.contains("WebAssembly of /codec.wasm"), "{warned}");
+
     std::fs::copy(vendor.path("vendor.key"), vendor.path("dist/copy")).unwrap();
     let refused = vendor.run(&["app", "pack", "--unsigned"]);
-    assert!(refused.code == 65 && refused.err.contains("is a private key"), "{refused:?}");
+    assert!(refused.code == 65 && refused.err.contains("has a private key"), "{refused:?}");
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::io::Read;
 use ringfort::cli::client::Client;
 use serde_json::json;
 
-use crate::support::apps::{reports, set};
+use crate::support::apps::{reports, set, start_app};
 use crate::support::console::Browser;
 use crate::support::http::get;
 use crate::support::queues::until_alarm;
@@ -94,4 +94,16 @@ async fn an_optional_secret_may_be_missing_and_outlasts_the_app() {
     assert_eq!(api::get(&site.owner, "app").await["secrets"][0]["name"], "webhook");
     site.deploy("2").await;
     assert_eq!(get(&site.owner, "/app/optional").await.json(), SECRET);
+}
+
+#[tokio::test]
+async fn a_long_secret_in_a_thrown_object_is_masked_although_it_is_cut() {
+    let code = "export default { fetch(request, ctx) { throw { token: ctx.secret('webhook') }; } };";
+    let (_vendor, _node, owner) = start_app("secrets.webhook = {}", code).await;
+    assert_eq!(set_secret(&owner, &SECRET.repeat(20)).await, 204);
+
+    assert_eq!(get(&owner, "/app/").await.status, 500);
+    reports(&owner, 1).await;
+    let log = get(&owner, "/v1/app/logs").await;
+    assert!(log.text().contains("[secret]") && !log.text().contains(SECRET), "{log:?}");
 }

@@ -7,6 +7,7 @@ use ringfort::proto::kv::backup::name_of;
 use serde_json::json;
 
 use crate::support::backup::{ask, fill, values};
+use crate::support::console::follow_result;
 use crate::support::manual::{code_blocks, shell};
 use crate::support::{Node, Reply, call, eventually};
 
@@ -25,7 +26,7 @@ async fn restore_by_form(node: &Node, file: &str, key: Option<&str>) -> Reply {
     };
     let body = [part("key", key), part("file", Some(file)), b"--boundary--\r\n".to_vec()].concat();
     let form = [("content-type", "multipart/form-data; boundary=boundary")];
-    call(&node.owner(), "POST", "/settings/backups/restore", &form, body).await
+    follow_result(&node.owner(), &[], call(&node.owner(), "POST", "/settings/backups/restore", &form, body).await).await
 }
 
 async fn assert_same(one: &Node, other: &Node) {

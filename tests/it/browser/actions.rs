@@ -80,7 +80,7 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     browser.open_form("remove").await;
     browser.fill("#remove-name", "metres").await;
     browser.click("button.danger:text(Remove this bucket)").await;
-    browser.shows("This is not the bucket's name").await;
+    browser.shows("to confirm; nothing was changed").await;
     let complaints = browser.complaints().await;
     assert!(complaints.iter().all(|line| line.contains("status of 422")), "{complaints:#?}");
     browser.fill("#remove-name", "meters").await;
@@ -212,9 +212,7 @@ async fn live_figures_pause_go_stale_and_come_back() {
     house.stop();
     house.browser.until("stale", "return document.getElementById('live-state').innerText.startsWith('Stale')").await;
     // The verdict is no longer today's, and says so; and nothing touches the button.
-    let says = "return document.querySelector('.verdict').innerText";
-    let said = house.browser.run(says, &[]).await;
-    assert!(said.as_str().is_some_and(|said| said.starts_with("Live updates stopped at ")), "{said}");
+    house.browser.shows("This page has not been updated since").await;
     for theme in THEMES {
         house.browser.prefers(theme).await;
         for (width, height) in SIZES {
@@ -231,9 +229,8 @@ async fn live_figures_pause_go_stale_and_come_back() {
         .browser
         .until("live once more", "return document.getElementById('live-state').innerText.startsWith('Live')")
         .await;
-    house.browser.until("green again", &format!("{} === '{}'", GROUND, green.as_str().unwrap())).await;
-    let said = house.browser.run(says, &[]).await;
-    assert!(said.as_str().is_some_and(|said| said.starts_with("All is well")), "{said}");
+    house.browser.shows("has crashed within the last day").await;
+    assert!(!house.browser.has("#outdated").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

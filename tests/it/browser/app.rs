@@ -23,7 +23,6 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
 
     vendor.be_trusted_by(&owner).await;
     browser.size(1440, 900).await;
-    browser.click("#deploy summary").await;
     browser.upload("#file", &vendor.path("package")).await;
     browser.click("#send").await;
     browser.shows("Starts version 1.0.0").await;

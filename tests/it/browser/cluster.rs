@@ -186,7 +186,7 @@ async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_e
     other.click("#leave summary").await;
     other.fill("#leave-name", "n8").await;
     other.click("#leave button:text(Take it out)").await;
-    other.shows("Its data is being copied to the other machines.").await;
+    other.shows("Leave it running until it is gone from the list.").await;
     assert_eq!(browser.complaints().await, Vec::<String>::new());
     let posts = browser.posts().await;
     for path in ["/ring/resume", "/ring/pause", "/ring/stage", "/ring/clear", "/members/2/undrain", "/members/2/drain"]

@@ -33,6 +33,13 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
     let later =
         async || call(&owner, "GET", "/v1/documents/tariff?at=2100-01-01T00:00:00Z", &[], "").await.text().to_owned();
     assert_eq!(later().await, "day 34\nnight 20");
+
+    // Cancelling the edit must not bring back the version that it replaced.
+    browser.open_form("editor").await;
+    browser.fill("#text", "day 35\nnight 20").await;
+    browser.click("main button.primary").await;
+    browser.shows("+day 35").await;
+    assert!(browser.has(".staged time[datetime^='2099-01-04T01:00']").await, "an edit keeps the time");
     browser.open_form("cancellation").await;
     browser.click("button[name=cancel]").await;
     browser.shows("cancelled").await;

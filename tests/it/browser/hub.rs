@@ -71,7 +71,7 @@ async fn an_admin_sends_a_requested_bundle_and_installs_an_offer() {
     hub.request_bundle("north", MARKUP).await;
 
     house.sign_in().await;
-    browser.shows("Send or decline it").await;
+    browser.shows("See the request").await;
     let mut inspector = Inspector::new();
     inspector.state(browser, "overview-with-banner").await;
     browser.click("#from-vendor a[href='/support']").await;

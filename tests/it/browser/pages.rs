@@ -9,7 +9,7 @@ use crate::support::browser::inspect::Inspector;
 use crate::support::{fleets, maps};
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 15] = [
+const NO_PAGES: [(&str, &str); 17] = [
     ("/sign-in/app", "leads on to the app at once"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
@@ -24,6 +24,8 @@ const NO_PAGES: [(&str, &str); 15] = [
     ("/settings/about/notices", "the licence notices as a file"),
     ("/data/{bucket}/raw", "the bytes of a value"),
     ("/logs/{file}", "lines as a file"),
+    ("/data/{bucket}/about/export", "a bucket as a file"),
+    ("/settings/backups/download", "a backup as a file"),
     ("/manual", "leads elsewhere"),
 ];
 
@@ -41,12 +43,10 @@ const PAGES: &[(&str, &str)] = &[
     ("ring", "/ring"),
     ("ring-partition", "/ring?p=17"),
     ("ring-where", "/ring?bucket=airports&key=EDDF"),
-    ("ring-where-wrong", "/ring?bucket=no-such-bucket&key=EDDF"),
     ("data", "/data"),
     ("bucket-new", "/data/new"),
     ("bucket-new-judged", "/data/new?name=meters&loss=yes&stale=yes&writers=nobody&ttl=30d"),
     ("bucket-new-strong", "/data/new?name=accounts&writers=strong"),
-    ("bucket-new-wrong", "/data/new?name=Not+A+Name&loss=no&stale=no&writers=others&ttl=soon"),
     ("keys", "/data/airports"),
     ("keys-prefix", "/data/airports?prefix=EDD"),
     ("keys-none-found", "/data/airports?prefix=nothing-begins-so"),
@@ -94,7 +94,6 @@ const PAGES: &[(&str, &str)] = &[
     ("inside", "/members/1/inside"),
     ("logs", "/logs"),
     ("logs-filtered", "/logs?level=info&text=bucket"),
-    ("logs-wrong", "/logs?regex=("),
     ("logs-none-found", "/logs?text=nothing-says-so"),
     ("ring-what-if", "/ring?if=added&zone=b&share=50"),
     ("crashes", "/crashes"),
@@ -144,8 +143,13 @@ const OUTSIDE: &[(&str, &str)] = &[
 const OPEN_FORMS: &str = "return [...document.querySelectorAll('details.action')].map((it) => it.open = true).length";
 
 /// Pages that are refusals.
-const REFUSALS: &[(&str, &str, u16)] =
-    &[("no-such-page", "/no-such-page", 404), ("no-such-bucket", "/data/no-such-bucket", 404)];
+const REFUSALS: &[(&str, &str, u16)] = &[
+    ("no-such-page", "/no-such-page", 404),
+    ("no-such-bucket", "/data/no-such-bucket", 404),
+    ("ring-where-wrong", "/ring?bucket=no-such-bucket&key=EDDF", 422),
+    ("bucket-new-wrong", "/data/new?name=Not+A+Name&loss=no&stale=no&writers=others&ttl=soon", 422),
+    ("logs-wrong", "/logs?regex=(", 400),
+];
 
 /// Whether a path is one that a row serves, `{name}` being one segment and `{*name}` the rest.
 fn serves(row: &str, path: &str) -> bool {

@@ -17,7 +17,7 @@ async fn a_job_is_put_dies_with_its_error_and_is_retried() {
     browser.fill("#name", "q").await;
     browser.click("input[value=queue]").await;
     browser.click("main button.primary").await;
-    browser.shows("No job is dead").await;
+    browser.shows("No job waits").await;
     browser.open_form("put").await;
     browser.fill("#value", "<b>open</b>").await;
     browser.fill("#group", "tür 7").await;

@@ -37,6 +37,8 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     browser.click("#save").await;
     let secret = browser.until("the secret", "return document.getElementById('new-secret')?.textContent").await;
     assert!(secret.as_str().unwrap().starts_with("whsec_"));
+    // The page of a secret is not live, because an update would remove it.
+    browser.run("location.reload()", &[]).await;
     browser.shows("2 events").await;
     browser.click("main a:text(2 events)").await;
     browser.shows("<b>no such item</b>").await;

@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::console::Browser;
+use crate::support::console::{Browser, live, until_it_says};
 use crate::support::members::{cluster, get, invite, owned_by, start};
 use crate::support::timing::poll_fast;
 use crate::support::{Ask, Node, call, eventually};
@@ -99,7 +99,8 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
     assert!(page.contains("It is restarting. Wait until it is back") && page.contains("name=\"gone\""), "{page}");
     for way in ["remove", "replace"] {
         let page = refused(&ann, &format!("/members/2/{way}"), &[("name", "n2"), ("by", "1")], 409).await;
-        assert!(page.contains("Machine 2 is restarting; nothing was changed; wait until it is back"), "{page}");
+        assert!(page.contains("<code>n2</code> is restarting; nothing was changed; wait until it is back"), "{page}");
+        assert!(page.contains("tick “It never comes back”") && !page.contains("--gone-for-good"), "{page}");
     }
 }
 
@@ -180,7 +181,7 @@ async fn a_newcomer_takes_the_places_of_another_by_a_form_and_that_one_goes() {
     let olga = Browser::signed_in(&nodes[1], "olga", &["operate"]).await;
     let page = olga.page("/members/1").await;
     assert!(between(&page, "<select id=\"by\"", "</select>").contains("n2 (2)"), "{page}");
-    let page = refused(&olga, "/members/1/replace", &[("by", "none")], 422).await;
+    let page = refused(&olga, "/members/1/replace", &[("by", "")], 422).await;
     assert!(page.contains("Choose a machine"), "{page}");
     refused(&olga, "/members/1/replace", &[("by", "2")], 422).await;
     assert!(done(&olga, "/members/1/replace", &[("by", "2"), ("name", "n1")]).await.contains("takes its place"));
@@ -260,9 +261,9 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     let page = olga.page("/ring").await;
     assert!(page.contains("the line is needed") && page.contains("Go on copying"), "{page}");
     let member = olga.page("/members/2").await;
-    assert!(member.contains("copying is paused") && member.contains("256 more are coming"), "{member}");
+    assert!(member.contains("copying is paused") && member.contains("256 parts are still to be copied"), "{member}");
     let overview = olga.page("/").await;
-    assert!(overview.contains("Let copying go on.") && overview.contains(r#"<a href="/ring">Open"#), "{overview}");
+    assert!(overview.contains("Let copying go on.") && overview.contains(r#"href="/ring">Open"#), "{overview}");
     done(&olga, "/ring/resume", &[]).await;
     owned_by(&nodes[0], &[1, 2, 3]).await;
     let page = eventually("all is said to be well", async || {
@@ -322,8 +323,11 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
     assert_eq!(u64::from_str_radix(hash, 16).unwrap() >> 56, partition, "{found}");
     assert!(page.contains(&format!("<h2 id=\"chosen\">Part {partition}</h2>")), "{page}");
     for (query, says) in [("bucket=none&key=k", "There is no bucket"), ("bucket=b&key=", "mpty")] {
-        let page = sam.page(&format!("/ring?{query}")).await;
-        assert!(page.contains("class=\"notice bad\"") && page.contains(says), "{page}");
+        let refused = sam.get(&format!("/ring?{query}")).await;
+        assert!(
+            refused.status == 422 && between(refused.text(), "id=\"refusal\"", "</p>").contains(says),
+            "{refused:?}"
+        );
     }
     assert_eq!(sam.get("/ring?p=256").await.status, 400);
     assert!(sam.page("/ring?node=2").await.contains(" pale\""));
@@ -376,7 +380,7 @@ async fn whether_all_machines_hold_the_same_is_seen_from_any_of_them() {
     })
     .await;
     assert_eq!(page.matches("</svg>equal</span>").count(), 3, "{page}");
-    assert!(page.contains("data-stream=\"/live?view=convergence\"") && page.contains("of 256 on <bdi>"), "{page}");
+    assert!(page.contains("data-stream=\"/live?page=%2Fconvergence\"") && page.contains("of 256 on <bdi>"), "{page}");
     for node in &nodes {
         let said = eventually("all have digested the same", async || {
             let said = get(node, "/v1/convergence").await;
@@ -409,16 +413,16 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
     owned_by(&nodes[0], &[1, 2, 3]).await;
     let ann = Browser::signed_in(&nodes[0], "ann", &["operate"]).await;
     let views = [
-        ("members&show=trouble&find=n&after=0", "members"),
-        ("member&id=2", "member"),
-        ("ring&p=3&node=1", "ring"),
-        ("convergence", "convergence"),
-        ("timeline&since=1h&node=&kind=", "timeline"),
-        ("runtime&node=2", "runtime"),
-        ("inside&node=3", "inside"),
+        "/members?show=trouble&find=n&after=0",
+        "/members/2",
+        "/ring?p=3&node=1",
+        "/convergence",
+        "/timeline?since=1h&node=&kind=",
+        "/runtime?node=2",
+        "/members/3/inside",
     ];
-    futures_util::future::join_all(views.map(async |(view, event)| {
-        let mut stream = ann.stream(&format!("/live?view={view}")).await;
+    futures_util::future::join_all(views.map(async |view| {
+        let mut stream = ann.stream(&live(view)).await;
         assert_eq!(stream.head.status.as_u16(), 200, "{view}");
         let mut text = String::new();
         let mut beats = 0;
@@ -427,15 +431,18 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
             text.push_str(std::str::from_utf8(&piece).unwrap());
             beats = text.matches("event: beat\n").count();
         }
-        assert!(text.contains(&format!("event: {event}\n")) && text.contains("event: frame\n"), "{view}: {text}");
+        assert!(text.contains("event: main\n") && text.contains("event: frame\n"), "{view}: {text}");
         assert_eq!(text.matches("event: frame\n").count(), 1, "{view}: what did not change came again: {text}");
     }))
     .await;
-    for bad in ["?view=members&id=1", "?view=ring&p=x", "?view=rings", "?view=member&show=all", "?view=convergence&p=1"]
-    {
-        assert_eq!(ann.get(&format!("/live{bad}")).await.status, 400, "{bad}");
+    for bad in ["/rings", "//elsewhere", "/live", "/sign-in/link/x", "/logs/all.ndjson"] {
+        assert_eq!(ann.get(&live(bad)).await.status, 400, "{bad}");
     }
-    assert_eq!(ann.stream("/live?view=member&id=77").await.head.status.as_u16(), 200, "it may be gone any moment");
+    assert_eq!(ann.get(&live("/settings/users")).await.status, 403);
+
+    let mut text = String::new();
+    until_it_says(&mut ann.stream(&live("/members/77")).await, &mut text, "event: beat").await;
+    assert!(text.contains("event: problem\ndata: There is no machine") && !text.contains("event: main"), "{text}");
 }
 
 /// Processor time that a process has used, in ticks of a hundredth of a second.
@@ -474,7 +481,7 @@ mod long {
         let used = async |views: &[&str], beats| {
             let mut streams = Vec::new();
             for view in views {
-                streams.push(ann.stream(&format!("/live{view}")).await);
+                streams.push(ann.stream(&if view.is_empty() { "/live".to_owned() } else { live(view) }).await);
             }
             let before = ticks(pid);
             let began = std::time::Instant::now();
@@ -485,14 +492,7 @@ mod long {
             ((ticks(pid) - before) as f64 / began.elapsed().as_secs_f64(), bytes)
         };
         let (idle, _) = used(&[""], 4).await;
-        let pages = [
-            "?view=overview",
-            "?view=members",
-            "?view=ring",
-            "?view=member&id=2",
-            "?view=runtime&node=2",
-            "?view=convergence",
-        ];
+        let pages = ["/", "/members", "/ring", "/members/2", "/runtime?node=2", "/convergence"];
         let twenty: Vec<&str> = pages.iter().cycle().take(20).copied().collect();
         let (busy, bytes) = used(&twenty, 5).await;
         eprintln!("idle {idle:.1} %, with twenty live pages {busy:.1} % of a core, {bytes} bytes");

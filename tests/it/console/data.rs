@@ -62,6 +62,13 @@ impl Form {
     }
 }
 
+/// The reason that a page shows beside its form.
+#[track_caller]
+fn refusal(reply: &Reply) -> &str {
+    assert!((400..500).contains(&reply.status), "{reply:?}");
+    between(reply.text(), "id=\"refusal\"", "</p>").unwrap_or_else(|| panic!("no reason in {reply:?}"))
+}
+
 fn key_path(bucket: &str, key: &[u8]) -> String {
     format!("/data/{bucket}/key?k={}", escape(key))
 }
@@ -94,7 +101,7 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
     assert!(shown.contains("ringfort bucket create meters --kind lww --n 3 --r 1 --w 1 --ttl 30d"));
     assert_eq!(get(&client, "/v1/buckets/meters").await.status, 404, "nothing is made by looking");
 
-    let made = landed(&client, Form::find(&shown, "/data/new", 1).send(&client).await).await;
+    let made = landed(&client, Form::find(&shown, "/data/new", 0).send(&client).await).await;
     assert!(made.contains("The bucket is made"));
     let definition = get(&client, "/v1/buckets/meters").await.json();
     for (field, value) in [("kind", json!("lww")), ("n", json!(3)), ("r", json!(1)), ("w", json!(1))] {
@@ -113,14 +120,13 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
         ("name=x&ttl=30", "no unit"),
         ("name=%3Cscript%3E", "1 to 63 characters"),
     ] {
-        let refused = page(&client, &format!("/data/new?{query}")).await;
-        assert!(refused.contains(wrong) && refused.contains("Nothing is made yet"), "{query}: {refused}");
-        assert!(!refused.contains("<script>"));
+        let refused = get(&client, &format!("/data/new?{query}")).await;
+        assert!(refusal(&refused).contains(wrong) && !refused.text().contains("<script>"), "{query}: {refused:?}");
     }
     // The answers are judged again when they are sent: an existing bucket is never redefined.
-    let again = Form::find(&shown, "/data/new", 1).send(&client).await;
-    assert_eq!(again.status, 422);
-    assert!(again.text().contains("already"));
+    let again = Form::find(&shown, "/data/new", 0).send(&client).await;
+    assert_eq!(again.status, 409);
+    assert!(refusal(&again).contains("already"));
     assert_eq!(get(&client, "/v1/buckets/meters").await.json(), definition);
 
     let reader = node.client("reader", &["device:read"]).await;
@@ -133,14 +139,11 @@ async fn the_wizard_makes_strong_buckets_and_registers_and_the_editor_writes_str
     let (_node, client) = node(&dir).await;
     for (kind, said) in [("strong", "Compare-and-set holds"), ("register", "holder")] {
         let asked = format!("/data/new?name={kind}&loss=yes&stale=yes&writers={kind}");
-        let refused = page(&client, &format!("{asked}&ttl=1h")).await;
-        assert!(
-            refused.contains("cannot delete values by time") && refused.contains("Nothing is made yet"),
-            "{refused}"
-        );
+        let refused = get(&client, &format!("{asked}&ttl=1h")).await;
+        assert!(refusal(&refused).contains("cannot delete values by time"), "{refused:?}");
         let shown = page(&client, &asked).await;
         assert!(shown.contains(&format!("create {kind} --kind {kind} --n 3<")), "{shown}");
-        landed(&client, Form::find(&shown, "/data/new", 1).send(&client).await).await;
+        landed(&client, Form::find(&shown, "/data/new", 0).send(&client).await).await;
         let made = get(&client, &format!("/v1/buckets/{kind}")).await.json();
         assert_eq!((&made["kind"], &made["r"], &made["w"]), (&json!(kind), &json!(2), &json!(2)));
         let about = page(&client, &format!("/data/{kind}/about")).await;
@@ -182,13 +185,13 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     }
     let about = page(&client, "/data/%6eew/about").await;
     for said in
-        ["A write is confirmed", "A read always sees", "/v1/buckets/new/export?format=ndjson", "multipart/form-data"]
+        ["A write is confirmed", "A read always sees", "/data/%6eew/about/export?as=ndjson", "multipart/form-data"]
     {
         assert!(about.contains(said), "{said}: {about}");
     }
     let remove = Form::find(&about, "/remove", 0);
     let kept = remove.send(&client).await;
-    assert!(kept.status == 422 && kept.text().contains("Nothing was removed"));
+    assert!(kept.status == 422 && refusal(&kept).contains("to confirm"));
     let kept = Form::find(&about, "/remove", 0).with("name", "s").send(&client).await;
     assert_eq!(kept.status, 422);
     assert_eq!(get(&client, "/v1/buckets/new").await.status, 200);
@@ -319,8 +322,8 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
 
         // A new key that is there already is not written over; what was typed is kept.
         let taken = form.with("value", "[2]").send(&client).await;
-        assert!(taken.status == 409 && taken.text().contains("Nothing was written"), "{}", taken.text());
-        assert_eq!(Form::find(taken.text(), "/key?k=", 0).fields["value"], "[2]");
+        assert!(taken.status == 409 && refusal(&taken).contains("already"), "{}", taken.text());
+        assert_eq!(Form::find(taken.text(), "/new", 0).fields["value"], "[2]");
         assert_eq!(stored(&client, bucket, key).await.text(), "{\"a\": 1}");
 
         let edit = Form::find(&page(&client, &format!("{}&edit=0&as=text", key_path(bucket, key))).await, "/key?k=", 0);

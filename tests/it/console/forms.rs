@@ -37,7 +37,7 @@ async fn a_time_without_a_zone_is_in_utc_as_its_field_says() {
     }
     assert_says(&ann.page("/settings/tokens").await, &[&noon]);
     assert_says(&ann.page("/timeline?until=2020-01-01+08:00").await, &["No change matches"]);
-    assert_says(&ann.page("/timeline?since=2020-01-01+08:00").await, &["who m1", "since=2020%2D01%2D01%2008"]);
+    assert_says(&ann.page("/timeline?since=2020-01-01+08:00").await, &["who m1", "since%3D2020%2D01%2D01%2B08"]);
     assert_eq!(ann.get("/timeline?until=soon").await.status, 400);
 }
 

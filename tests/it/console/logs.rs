@@ -81,9 +81,9 @@ async fn repeats_are_folded_and_a_bar_links_to_its_lines() {
     assert!(html.contains("5 lines from") && !html.contains("not counted"), "{html}");
     assert!(html.contains("ends at <time datetime=\"2031-") && html.contains("until=<time datetime=\"2032-"), "{html}");
 
-    let (visible, _) = html.split_once("<details id=\"filters\"").unwrap();
-    for name in ["level", "node", "since", "until"] {
-        assert!(visible.contains(&format!("name=\"{name}\"")), "{name}");
+    let (visible, more) = html.split_once("<details id=\"filters\"").unwrap();
+    for (part, name) in [(visible, "level"), (visible, "node"), (more, "since"), (more, "until")] {
+        assert!(part.contains(&format!("name=\"{name}\"")), "{name}");
     }
 
     let bar = link(&html, "<title>3 error, 1 info</title>");
@@ -91,6 +91,26 @@ async fn repeats_are_folded_and_a_bar_links_to_its_lines() {
     assert_eq!(rows(&ann.page(&bar).await).len(), 3);
     assert_eq!(rows(&ann.page(&format!("{bar}&repeats=list")).await).len(), 4);
     assert_eq!(ann.get("/logs?repeats=x").await.status, 400);
+}
+
+#[tokio::test]
+async fn a_search_finds_the_text_of_a_row_and_a_cut_download_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let crash = line(start_ms(), Level::Error, "Lefèvre's worker ended by SIGSEGV", ("machine", "n3"));
+    let noise = (1..=1200).map(|number| line(start_ms() + number, Level::Info, "noise", ("n", "1")));
+    let (_node, browser) = start_with_log(dir.path(), [crash].into_iter().chain(noise)).await;
+
+    for text in ["sigsegv", "machine%3Dn3", "ended+", "LEFEVRE"] {
+        let page = browser.page(&format!("/logs?target=planted&text={text}")).await;
+        assert_eq!(rows(&page).len(), 1, "{text}: {page}");
+    }
+
+    let name = async |query| {
+        let download = browser.get(&format!("/logs/lines.ndjson?limit=1000&{query}")).await;
+        download.header("content-disposition").unwrap().to_owned()
+    };
+    assert!(name("text=noise").await.contains("only-newest-1000"));
+    assert!(!name("text=sigsegv").await.contains("only-newest"));
 }
 
 #[tokio::test]

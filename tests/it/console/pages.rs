@@ -9,7 +9,7 @@ use ringfort::base::limits::LIVE_STREAMS_MAX;
 use ringfort::console;
 use serde_json::json;
 
-use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, until_it_says};
+use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, live, until_it_says};
 use crate::support::{self, Ask, Node, Reply, assert_speed, call};
 
 /// What any page with all it loads may weigh (issue: 150 KiB).
@@ -24,7 +24,7 @@ fn pages() -> Vec<&'static str> {
     let rows = console::route_set().rows.iter();
     let plain = rows.filter(|row| row.method == "GET" && !row.path.contains('{') && row.path != "/live");
     // These are files.
-    let plain = plain.filter(|row| !row.path.starts_with("/settings/about/"));
+    let plain = plain.filter(|row| !row.path.starts_with("/settings/about/") && !row.path.ends_with("/download"));
     let mut pages: Vec<&str> = plain.map(|row| row.path).collect();
     pages.extend([
         "/?range=24h",
@@ -130,6 +130,23 @@ async fn every_page_is_locked_down_and_light() {
 }
 
 #[tokio::test]
+async fn a_link_of_another_origin_opens_a_page_but_starts_no_download() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir).await;
+    let ann = Browser::signed_in(&node, "ann", &["admin"]).await;
+
+    for (path, site, status) in [
+        ("/settings/backups", "same-site", 200),
+        ("/settings/backups/download", "same-site", 403),
+        ("/settings/backups/download", "same-origin", 200),
+    ] {
+        let navigation = [("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document"), ("sec-fetch-site", site)];
+        let headers = [&navigation[..], &[("cookie", ann.cookie.as_str())]].concat();
+        assert_eq!(call(&ann.client, "GET", path, &headers, "").await.status, status, "{path} from {site}");
+    }
+}
+
+#[tokio::test]
 async fn assets_are_kept_for_ever_under_an_address_that_names_their_content() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -220,14 +237,14 @@ async fn users_are_added_changed_and_removed_by_forms() {
     assert_eq!(added.header("location"), Some("/settings/users/bob%20b?done=added"), "{}", added.text());
     let page = ann.page("/settings/users/bob%20b?done=added").await;
     assert!(page.contains("The user is added.") && page.contains("value=\"operate\" checked"), "{page}");
-    for (fields, says) in [
-        (&bob[..], "There is a user <code>bob b</code> already"),
-        (&[("name", "eve")], "Choose what it may do"),
-        (&[("name", "eve"), ("scope", "data"), ("password", "short"), ("again", "short")], "characters at least"),
-        (&[("name", "eve\n"), ("scope", "data")], "othing was changed"),
+    for (fields, status, says) in [
+        (&bob[..], 409, "There is a user <code>bob b</code> already"),
+        (&[("name", "eve")], 422, "Choose what it may do"),
+        (&[("name", "eve"), ("scope", "data"), ("password", "short"), ("again", "short")], 422, "characters at least"),
+        (&[("name", "eve\n"), ("scope", "data")], 422, "othing was changed"),
     ] {
         let refused = ann.post("/settings/users", fields).await;
-        assert!(refused.status == 422 && refused.text().contains("role=\"alert\""), "{}", refused.text());
+        assert!(refused.status == status && refused.text().contains("role=\"alert\""), "{}", refused.text());
         let page = refused.text();
         assert!(page.to_lowercase().contains(&says.to_lowercase()), "{says} not in {page}");
     }
@@ -411,13 +428,13 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
     let ann = Browser::signed_in(&node, "ann", &["operate"]).await;
-    let mut stream = ann.stream("/live?view=overview&range=15m").await;
+    let mut stream = ann.stream(&live("/?range=15m")).await;
     assert_eq!(stream.head.headers["content-type"], "text/event-stream");
     let mut text = String::new();
     until_it_says(&mut stream, &mut text, "event: beat").await;
     assert!(text.starts_with("retry: ") && text.contains("\nid: "), "{text}");
     assert!(text.contains("event: frame") && text.contains("Cannot lose a machine now"), "{text}");
-    assert!(text.contains("event: overview") && text.contains("Mean latency"), "{text}");
+    assert!(text.contains("event: main") && text.contains("Mean latency"), "{text}");
     // The next heartbeat comes by itself.
     let begun = std::time::Instant::now();
     text.clear();
@@ -458,7 +475,7 @@ async fn streams_are_bounded_and_end_when_the_node_stops() {
         (stream.head.status == 200).then_some(stream)
     });
     streams.push(freed.await);
-    assert_eq!(ann.get("/live?view=nothing").await.status, 400);
+    assert_eq!(ann.get("/live?page=nothing").await.status, 400);
     let begun = std::time::Instant::now();
     assert!(node.stop().success());
     assert_speed(begun.elapsed() < std::time::Duration::from_secs(8), format!("the stop took {:?}", begun.elapsed()));

@@ -6,6 +6,7 @@ use ringfort::cli::client::{Client, escape};
 use serde_json::json;
 
 use crate::support::api::ask;
+use crate::support::console::follow_result;
 use crate::support::data_pages::{
     HOSTILE, attribute, between, get, keys_of, landed, node, page, put, stored, turn, unescape,
 };
@@ -34,8 +35,8 @@ async fn submit(client: &Client, bucket: &str, html: &str) -> Reply {
     let sent = tags.filter(|tag| tag.contains("type=\"hidden\"") || tag.ends_with(" checked"));
     let pair = |tag| [attribute(tag, "name").unwrap(), escape(attribute(tag, "value").unwrap().as_bytes())].join("=");
     let form = [("content-type", "application/x-www-form-urlencoded")];
-    call(client, "POST", &format!("/data/{bucket}/delete-keys"), &form, sent.map(pair).collect::<Vec<_>>().join("&"))
-        .await
+    let body = sent.map(pair).collect::<Vec<_>>().join("&");
+    follow_result(client, &[], call(client, "POST", &format!("/data/{bucket}/delete-keys"), &form, body).await).await
 }
 
 async fn write(client: &Client, path: &str, body: &str) {

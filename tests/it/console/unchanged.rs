@@ -12,11 +12,13 @@ use crate::support::html_forms::{Submission, links, submissions};
 use fixture::Fixture;
 use kinds::{FORM_PAGES, FORMS, Kind, classify};
 
+mod contract;
 mod fixture;
 mod kinds;
+mod scopes;
 
 /// The parameters that choose what a page edits. Links with others only filter or page, often without end.
-const FOLLOWED_PARAMETERS: [&str; 7] = ["k", "edit", "as", "v", "rule", "id", "class"];
+const FOLLOWED_PARAMETERS: [&str; 8] = ["k", "edit", "as", "v", "rule", "id", "class", "show"];
 
 /// The console's route for a request. A fixed segment wins over a parameter.
 fn route_of(method: &str, url: &str) -> Option<&'static str> {
@@ -33,6 +35,8 @@ fn is_followed(url: &str) -> bool {
     let mut parameters = url.split(['?', '&']).skip(1).map(|pair| pair.split('=').next().unwrap());
     route_of("GET", url).is_some()
         && !url.starts_with("/manual")
+        // The audit records it.
+        && !url.starts_with("/settings/backups/download")
         && parameters.all(|name| FOLLOWED_PARAMETERS.contains(&name))
 }
 
@@ -159,32 +163,4 @@ async fn editing_one_field_keeps_the_others() {
     let old_expiry_ms = expiry_ms().await;
     edit("/data/plain/key?k=crlf&edit=0", "value", "new").await;
     assert!(expiry_ms().await.abs_diff(old_expiry_ms) < 60_000);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_form_comes_back_open() {
-    let fixture = Fixture::start().await;
-    for (url, label, field) in [
-        ("/data/odd/about", "Save", "ttl"),
-        ("/data/q", "Put the job", "ttl"),
-        ("/documents", "Make document", "from"),
-        ("/documents/flat", "Save version", "from"),
-        ("/fleets/odd", "Save", "rate"),
-        ("/routes", "Add rule", "to"),
-        ("/settings/backups", "Save", "backup_keep"),
-        ("/settings/tokens", "Make token", "until"),
-        ("/settings/users", "Add user", "password"),
-        ("/settings/users/bob", "Change password", "password"),
-        ("/sinks/erp", "Resend these hours", "from"),
-        ("/sinks/erp", "Save", "keep"),
-        ("/site", "Link the sites", "line"),
-        ("/sources/feed", "Save", "cron"),
-        ("/tasks/cron", "Save", "cron"),
-    ] {
-        let form = button(url, &fixture.admin.page(url).await, label).with(field, "?");
-        let reply = fixture.admin.post(&form.action, &form.pairs()).await;
-
-        assert!((400..500).contains(&reply.status), "{label} on {url}: {}", reply.status);
-        assert!(form.is_folded && !button(url, reply.text(), label).is_folded, "{label} on {url}");
-    }
 }

@@ -151,7 +151,7 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
     .await;
     let cause = alarm["cause"].as_str().unwrap();
     assert!(cause.contains("Its machine is up, and refuses connections to Ringfort's port"), "{cause}");
-    assert!(alarm["to_do"].as_str().unwrap().contains("systemctl start ringfort"), "{alarm:#}");
+    assert!(alarm["to_do"].as_str().unwrap().contains("systemctl restart ringfort"), "{alarm:#}");
     // It comes back at another address.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let line = format!("peer_listen = \"127.0.0.1:{port}\"");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::support::api::{ask, get};
 use crate::support::apps::start_app;
 use crate::support::bundle::unpacked;
-use crate::support::console::FORM;
+use crate::support::console::{FORM, follow_result};
 use crate::support::manual::run_manual;
 use crate::support::receiver::Receiver;
 use crate::support::timing::eventually_within;
@@ -130,8 +130,8 @@ async fn a_program_that_replaces_the_file_of_a_fleet_is_among_the_latest_changes
     let (_vendor, node, owner) = start_app(SETUP, CODE).await;
     let pipeline = node.client("pipeline", &["data"]).await;
     for (size, key) in [(100, "retried"), (2048, "first"), (100, "retried"), (2048, "same"), (50, "last")] {
-        let reply = call(&pipeline, "PUT", "/v1/files/firmware/pl4nted", &[("idempotency-key", key)], vec![0; size]);
-        assert_eq!(reply.await.status, 200);
+        let headers = [("idempotency-key", key)];
+        assert_eq!(call(&pipeline, "PUT", "/v1/files/firmware/pl4nted", &headers, vec![0; size]).await.status, 200);
     }
 
     let entry = "pipeline: replaces a file of 2.0 KiB in bucket `firmware` with one of 50 B";
@@ -182,8 +182,10 @@ async fn the_form_of_a_server_keeps_what_is_left_empty() {
     let server = Receiver::start().await;
     let address = json!({ "url": server.url, "header": "X-Api-Key", "secret": "first" });
     assert_eq!(ask(&owner, "PUT", "app/servers/erp", address).await.status, 204);
-    let submit =
-        async |fields: &str| call(&owner, "POST", "/application/server", &[FORM], format!("name=erp&{fields}")).await;
+    let submit = async |fields: &str| {
+        let reply = call(&owner, "POST", "/application/server", &[FORM], format!("name=erp&{fields}")).await;
+        follow_result(&owner, &[], reply).await
+    };
 
     assert_eq!(submit("url=&header=x-api-key&secret=second").await.status, 303);
     assert_eq!(submit("url=&header=x-api-key&secret=").await.status, 303);

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::support::cgroups::Memory;
 use crate::support::cluster::Cluster;
-use crate::support::console::{Browser, until_it_says};
+use crate::support::console::{Browser, live, until_it_says};
 use crate::support::faults::fail_syncs;
 use crate::support::timing::throttle;
 use crate::support::{Ask, Ended, Node, assert_speed, call, command, ended, eventually, rescue};
@@ -356,14 +356,13 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     let page = sam.page("/crashes?regex=(journal%7Crepair)%20took&kind=panic").await;
     assert!(page.contains(&journal) && page.contains(&repair) && !page.contains(&peer), "{page}");
     assert!(page.contains("value=\"(journal|repair) took\"") && !page.contains("<b>bold"), "{page}");
-    assert!(page.contains("data-stream=\"/live?view=crashes&"), "{page}");
+    assert!(page.contains("data-stream=\"/live?page=%2Fcrashes"), "{page}");
     let page = sam.page("/crashes?regex=(").await;
     assert!(
-        page.contains("<code>regex</code> is not an expression") && !page.contains("data-stream=\"/live?view=crashes"),
+        page.contains("<code>regex</code> is not an expression") && !page.contains("data-follows-stream"),
         "{page}"
     );
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);
-    assert_eq!(sam.get("/live?view=crashes&nod=1").await.status, 400);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -374,15 +373,15 @@ async fn a_crash_appears_on_the_open_page_that_it_fits() {
         [(ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
     let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
     let ann = Browser::signed_in(&node, "ann", &["support"]).await;
-    let mut fits = ann.stream("/live?view=crashes&kind=panic&regex=made%20this%20task").await;
-    let mut other = ann.stream("/live?view=crashes&kind=oom").await;
+    let mut fits = ann.stream(&live("/crashes?kind=panic&regex=made%20this%20task")).await;
+    let mut other = ann.stream(&live("/crashes?kind=oom")).await;
     let mut text = String::new();
     until_it_says(&mut fits, &mut text, "event: beat").await;
-    assert!(text.contains("event: crashes") && text.contains("No crash report matches"), "{text}");
+    assert!(text.contains("event: main") && text.contains("No crash report matches"), "{text}");
     std::fs::write(&file, "panic-task").unwrap();
     text.clear();
     until_it_says(&mut fits, &mut text, "a drill made this task panic").await;
-    assert!(text.contains("event: crashes"), "{text}");
+    assert!(text.contains("event: main"), "{text}");
     let reported = eventually("the report", async || {
         let all = call(&node.owner(), "GET", "/v1/crashes", &[], "").await.json();
         all["crashes"][0]["id"].as_str().map(str::to_owned)

@@ -162,7 +162,7 @@ async fn streams_are_bounded_and_keep_nobody_out() {
     let owners = are_bounded(&node.owner(), OWNER_STREAMS_MAX).await;
     let status = timeout(TIMEOUT, node.status()).await.expect("the control socket works");
     assert!(status["cluster"].is_string(), "{status}");
-    let page = timeout(TIMEOUT, call(&node.owner(), "GET", "/live?view=members", &[], "")).await;
+    let page = timeout(TIMEOUT, call(&node.owner(), "GET", "/live?page=%2Fmembers", &[], "")).await;
     assert_eq!(page.expect("a live page is one of these streams").status, 503);
     assert_eq!(call(&observer, "GET", "/v1/status", &[], "").await.status, 200);
     let begun = Instant::now();

@@ -3,7 +3,7 @@
 use ringfort::diagnostics::logs;
 use serde_json::Value;
 
-use crate::support::console::Browser;
+use crate::support::console::{Browser, live};
 use crate::support::members::{cluster, get, owned_by};
 use crate::support::{call, eventually};
 
@@ -135,10 +135,7 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
     let sam = Browser::signed_in(&nodes[0], "sam", &["support"]).await;
     let page = sam.page("/runtime?node=3").await;
     assert!(page.contains("No routine has failed since n3 started."), "{page}");
-    assert!(
-        page.contains("data-stream=\"/live?view=runtime&#38;node=3\"") || page.contains("view=runtime&amp;node=3"),
-        "{page}"
-    );
+    assert!(page.contains(&format!("data-stream=\"{}", live("/runtime?node=3"))), "{page}");
     assert!(page.contains(">accept<") && page.contains(">journal<") && page.contains("it is started again"), "{page}");
     let page = sam.page("/members/3/inside").await;
     assert!(page.contains("<h1>Details of n3</h1>") && page.contains("<code>journal/</code>"), "{page}");

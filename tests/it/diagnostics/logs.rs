@@ -323,8 +323,10 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
         format!("/logs?text=owned&node=1&regex={escaped}%28"),
         "/logs?level=error&since=1h".to_owned(),
     ] {
-        let shown = sam.page(&path).await;
-        assert!(!shown.contains("<script>alert") && is_harmless(&shown), "{shown}");
+        let reply = sam.get(&path).await;
+        assert_eq!(reply.status, if path.contains("regex") { 400 } else { 200 }, "{path}");
+        let shown = reply.text();
+        assert!(!shown.contains("<script>alert") && is_harmless(shown), "{shown}");
         assert!(shown.contains("&#60;script&#62;alert") && shown.len() < 150 * 1024, "{}", shown.len());
     }
     let file = sam.get("/logs/log.ndjson?level=error").await;

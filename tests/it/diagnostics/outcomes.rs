@@ -221,7 +221,7 @@ async fn a_receiver_that_takes_nothing_is_one_alarm_that_leads_to_its_sink() {
         .unwrap();
 
     let overview = call(&first.owner(), "GET", "/", &[], "").await;
-    assert_eq!(overview.text().matches(r#"<a href="/sinks/erp">Open Data › Sinks"#).count(), 1);
+    assert_eq!(overview.text().matches(r#"href="/sinks/erp">Open Data › Sinks"#).count(), 1);
     assert!(!overview.text().contains("ringfort sink"));
     has_all(first, "/metrics", &[r#"{code="sink_behind",severity="warning"} 1"#, "ringfort_members_up 3"]).await;
     has_all(first, "/v1/outcomes", &["Successful writes in bucket `orders`", "Changes of sink `erp` that wait"]).await;

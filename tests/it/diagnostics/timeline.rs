@@ -134,7 +134,8 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
     let ann = Browser::signed_in(&nodes[2], "ann", &["support"]).await;
     let page = ann.page("/timeline?since=1h&node=3&kind=member_drained").await;
     assert!(page.contains("sends devices away: “a new fan") && page.contains("Because: <a href=\"#e"), "{page}");
-    assert!(page.contains("data-stream=\"/live?view=timeline&") && !page.contains("member joined"), "{page}");
+    assert!(!page.contains("member joined"), "{page}");
+    assert!(ann.page("/timeline?since=1h").await.contains("data-stream=\"/live?page=%2Ftimeline"));
     assert!(page.contains("<option value=\"member_drained\" selected>"), "{page}");
     assert_eq!(ann.get("/timeline?kind=x").await.status, 400);
     for bad in ["kind=x", "limit=0", "limit=501", "since=yesterday", "nod=1"] {

@@ -55,7 +55,10 @@ async fn one_command_starts_a_hub_with_three_sites() {
         let crashes = call(&hub, "GET", "/app/crashes", &[], "").await.json();
         let sites = call(&hub, "GET", "/app/sites", &[], "").await.json();
         let versions = sites["rows"].as_array()?.iter().map(|row| row[1]["summary"]["app"]["version"].clone());
-        (crashes["rows"][0][1]["sites"].as_array()?.len() == 3 && versions.eq(["1.0.1", "1.0.0", "1.0.0"]))
+        let is_failing = sites["rows"][2][1]["summary"]["health"] == "failing";
+        (crashes["rows"][0][1]["sites"].as_array()?.len() == 3
+            && versions.eq(["1.0.1", "1.0.0", "1.0.0"])
+            && is_failing)
             .then_some(())
     })
     .await;

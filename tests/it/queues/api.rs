@@ -55,6 +55,28 @@ async fn the_examples_of_the_manual_run() {
 }
 
 #[tokio::test]
+async fn a_job_in_its_back_off_is_listed_first_and_keeps_its_tries_when_it_is_retried() {
+    let (_dir, node, admin) = start().await;
+    let id = put(&admin, "tries=50&backoff=1h", "1").await;
+    assert_eq!(report(&admin, "fail", &take(&admin, "").await, json!({ "error": "jammed" })).await, 204);
+    put(&admin, "group=door", "2").await;
+
+    let jobs = get(&admin, "queue/q/waiting").await["jobs"].take();
+    assert_eq!(jobs.as_array().unwrap().len(), 2, "{jobs}");
+    assert_eq!([&jobs[0]["id"], &jobs[0]["state"], &jobs[0]["error"]], [&id, &json!("delayed"), &json!("jammed")]);
+
+    let retry = async |client| ask(client, "POST", "queue/q/waiting/retry", json!({ "id": id })).await;
+    let reader = node.client("reader", &["data:read"]).await;
+    assert_eq!(retry(&reader).await.status, 403);
+    assert_eq!(retry(&admin).await.json()["jobs"], 1);
+
+    let taken = [take(&admin, "").await, take(&admin, "").await];
+    let job = taken.iter().find(|job| job["id"] == id).unwrap();
+    assert_eq!(job["try"], 2, "{job}");
+    assert_eq!(retry(&admin).await.json()["jobs"], 0, "a running job is left alone");
+}
+
+#[tokio::test]
 async fn a_job_passes_leases_and_back_offs_and_dies_without_being_overtaken() {
     let (_dir, node, admin) = start().await;
     let id = put(&admin, "group=secret-door&tries=3&backoff=200ms", "1").await;

@@ -454,12 +454,12 @@ async fn the_console_makes_changes_approves_and_removes_a_source() {
     assert!(page.text().contains(&format!(r#"name="sha256" value="{held}""#)), "{}", page.text());
     assert_eq!(post("/sources/s/approve", &format!("sha256={held}")).await.status, 303);
     assert_eq!(counts(&settled(&client, "s", 3).await), [0, 0, 3, 7, 0]);
-    let mut live = support::send(&client, hyper::Method::GET, "/live?view=sources&id=s", &[], "").await;
+    let mut live = support::send(&client, hyper::Method::GET, "/live?page=%2Fsources%2Fs", &[], "").await;
     let mut events = String::new();
     while !events.contains("event: beat") {
         events += &String::from_utf8_lossy(&live.piece().await.ok().flatten().unwrap());
     }
-    assert!(events.contains("event: sources") && events.contains("Table of runs"), "{events}");
+    assert!(events.contains("event: main") && events.contains("Table of runs"), "{events}");
     assert_eq!(post("/sources/s/remove", "").await.status, 303);
     assert_eq!(get(&client, "sources").await, json!({ "sources": [] }));
 }

@@ -5,6 +5,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ringfort::cli::client::{Answer, Client};
 use serde_json::json;
 
+use crate::support::html_forms::Submission;
 use crate::support::{self, Ask, Node, Reply, call, send};
 
 pub const PASSWORD: &str = "tall ships at dawn";
@@ -54,17 +55,52 @@ impl Browser {
         reply.text().to_owned()
     }
 
+    /// Returns the page of a result, such as a new token's, in place of the redirect to it.
     pub async fn post(&self, path: &str, fields: &[(&str, &str)]) -> Reply {
+        let reply = self.post_only(path, fields).await;
+        follow_result(&self.client, &[HTML, ("cookie", &self.cookie)], reply).await
+    }
+
+    async fn post_only(&self, path: &str, fields: &[(&str, &str)]) -> Reply {
         let fields: Vec<String> =
             fields.iter().map(|(k, v)| format!("{k}={}", utf8_percent_encode(v, NON_ALPHANUMERIC))).collect();
         let headers = [HTML, FORM, SAME_ORIGIN, ("cookie", &self.cookie)];
         call(&self.client, "POST", path, &headers, fields.join("&")).await
     }
 
+    /// Follows no redirect. An upload gets a small table as its file.
+    pub async fn submit(&self, form: &Submission) -> Reply {
+        if !form.is_upload {
+            return self.post_only(&form.action, &form.pairs()).await;
+        }
+
+        let part = |name: &str, more: &str, value: &str| {
+            format!("--Xx\r\nContent-Disposition: form-data; name=\"{name}\"{more}\r\n\r\n{value}\r\n")
+        };
+        let fields: String = form.fields.iter().map(|(name, value)| part(name, "", value)).collect();
+        let body = fields + &part("file", "; filename=\"rows.csv\"", "id,name\n1,one\n") + "--Xx--\r\n";
+        let content_type = ("content-type", "multipart/form-data; boundary=Xx");
+        call(&self.client, "POST", &form.action, &[HTML, content_type, SAME_ORIGIN, ("cookie", &self.cookie)], body)
+            .await
+    }
+
     pub async fn stream(&self, path: &str) -> Answer {
         let headers = [("accept", "text/event-stream"), ("cookie", &self.cookie)];
         send(&self.client, Method::GET, path, &headers, "").await
     }
+}
+
+/// Fetches the page of a form's result if the reply redirects to one, and otherwise returns the reply.
+pub async fn follow_result(client: &Client, headers: &[(&str, &str)], reply: Reply) -> Reply {
+    match reply.header("location").filter(|location| location.contains("result=")) {
+        Some(location) => call(client, "GET", location, headers, "").await,
+        None => reply,
+    }
+}
+
+/// The URL of the events that keep a page live.
+pub fn live(page: &str) -> String {
+    format!("/live?page={}", utf8_percent_encode(page, NON_ALPHANUMERIC))
 }
 
 /// Reads a stream until some text came; the rest is kept for the next call.

@@ -10,6 +10,18 @@ pub struct Submission {
     pub fields: Vec<(String, String)>,
     /// A closed `details` hides the button.
     pub is_folded: bool,
+    pub is_upload: bool,
+    pub inputs: Vec<Input>,
+}
+
+/// A control that the user can change, with its name.
+#[derive(Debug, Clone)]
+pub enum Input {
+    Text(String),
+    Secret(String),
+    /// A list or a radio button, with its last value.
+    Choice(String, String),
+    CheckBox(String, String),
 }
 
 impl Submission {
@@ -21,6 +33,44 @@ impl Submission {
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.fields.iter_mut().find(|(field, _)| field == name).unwrap().1 = value.to_owned();
         self
+    }
+
+    /// Changes every control. Texts become invalid for most fields, and secrets become `secret`.
+    pub fn with_all_changed(mut self, secret: &str) -> Self {
+        for (position, (name, value)) in self.fields.iter_mut().enumerate() {
+            for input in &self.inputs {
+                match input {
+                    Input::Text(its) if its == name => *value = format!("? <\"ä&{position}"),
+                    Input::Secret(its) if its == name => secret.clone_into(value),
+                    Input::Choice(its, last) if its == name => value.clone_from(last),
+                    Input::Text(_) | Input::Secret(_) | Input::Choice(..) | Input::CheckBox(..) => {}
+                }
+            }
+        }
+
+        for input in &self.inputs {
+            if let Input::CheckBox(name, value) = input {
+                let pair = (name.clone(), value.clone());
+                match self.fields.iter().position(|field| *field == pair) {
+                    Some(position) => drop(self.fields.remove(position)),
+                    None => self.fields.push(pair),
+                }
+            }
+        }
+        self
+    }
+
+    /// What the controls other than secrets hold, sorted.
+    pub fn visible_values(&self) -> Vec<(String, String)> {
+        let is_visible = |name: &String| {
+            let mut inputs = self.inputs.iter();
+            inputs.any(
+                |it| matches!(it, Input::Text(its) | Input::Choice(its, _) | Input::CheckBox(its, _) if its == name),
+            )
+        };
+        let mut values: Vec<_> = self.fields.iter().filter(|(name, _)| is_visible(name)).cloned().collect();
+        values.sort();
+        values
     }
 }
 
@@ -80,7 +130,7 @@ pub fn submissions(url: &str, html: &str) -> Vec<Submission> {
 
         let named_form = tag.get("form").and_then(|id| tags.iter().position(|it| it.get("id").as_ref() == Some(&id)));
         let Some(form) = named_form.or(enclosing_form).map(|start| element(&tags, start)) else { continue };
-        if form[0].get("method").as_deref() != Some("post") {
+        if tag.get("formmethod").or(form[0].get("method")).as_deref() != Some("post") {
             continue;
         }
 
@@ -90,9 +140,31 @@ pub fn submissions(url: &str, html: &str) -> Vec<Submission> {
             label: element(&tags, at).iter().map(|it| it.text).collect::<String>().trim().to_owned(),
             fields: fields.chain(tag.get("name").zip(tag.get("value"))).collect(),
             is_folded: open_details.contains(&false),
+            is_upload: form[0].get("enctype").is_some(),
+            inputs: (0..form.len()).filter_map(|at| input(form, at)).collect(),
         });
     }
     found
+}
+
+fn input(form: &[Tag<'_>], at: usize) -> Option<Input> {
+    let tag = &form[at];
+    let name = tag.get("name").filter(|_| !tag.has("disabled") && !tag.has("hidden"))?;
+
+    Some(match (tag.name, tag.get("type").as_deref()) {
+        ("input", Some("hidden" | "file")) => return None,
+        ("input", Some("password")) => Input::Secret(name),
+        ("input" | "textarea", _) if tag.has("data-secret") => Input::Secret(name),
+        ("input", Some("checkbox")) => Input::CheckBox(name, tag.get("value")?),
+        ("input", Some("radio")) => Input::Choice(name, tag.get("value")?),
+        ("input" | "textarea", _) => Input::Text(name),
+        ("select", _) => Input::Choice(name, option_value(element(form, at).iter().rfind(|it| it.name == "option")?)),
+        _ => return None,
+    })
+}
+
+fn option_value(option: &Tag<'_>) -> String {
+    option.get("value").map_or_else(|| unescape(option.text.trim()), |value| value.replace("&#9;", "\t"))
 }
 
 fn field(form: &[Tag<'_>], at: usize) -> Option<(String, String)> {
@@ -101,13 +173,13 @@ fn field(form: &[Tag<'_>], at: usize) -> Option<(String, String)> {
 
     let value = match (tag.name, tag.get("type").as_deref()) {
         ("input", Some("checkbox" | "radio")) => tag.get("value").filter(|_| tag.has("checked"))?,
+        ("input", Some("file")) => return None,
         ("input", Some("hidden")) => tag.get("value").unwrap_or_default(),
         ("input", _) => tag.get("value").unwrap_or_default().replace(['\r', '\n'], ""),
         ("textarea", _) => unescape(tag.text.strip_prefix('\n').unwrap_or(tag.text)),
         ("select", _) => {
             let mut options = element(form, at).iter().filter(|it| it.name == "option");
-            let chosen = options.clone().find(|it| it.has("selected")).or(options.next())?;
-            chosen.get("value").unwrap_or_else(|| unescape(chosen.text.trim()))
+            option_value(options.clone().find(|it| it.has("selected")).or(options.next())?)
         }
         _ => return None,
     };

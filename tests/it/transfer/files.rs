@@ -94,7 +94,7 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
         call(&data, "POST", "/data/a/import", &form, [head.as_bytes(), &file, b"\r\n--Xx--\r\n"].concat()).await
     };
     for (sheet, lines, said) in
-        [("Nope", "", "the workbook has"), ("", "two", "must be a number"), ("", "99", "Line 100")]
+        [("Nope", "", "the workbook has"), ("", "two", "must be a whole number"), ("", "99", "Line 100")]
     {
         let refused = upload(sheet, lines).await;
         assert!(refused.status == 422 && refused.text().contains(said), "{said}: {}", refused.text());

@@ -19,7 +19,7 @@ from .held import Held
 from .jobs import Job
 from .presence import Presence, Present
 from .program import Program, Run
-from .queues import Counts, DeadJob, PutResult, Queue
+from .queues import Counts, DeadJob, PutResult, Queue, WaitingJob
 from .values import Entry
 from .watch import Event
 
@@ -50,4 +50,5 @@ __all__ = [
     "TokenError",
     "Unavailable",
     "UnknownOutcome",
+    "WaitingJob",
 ]

@@ -48,6 +48,19 @@ class Counts:
 
 
 @dataclass(frozen=True)
+class WaitingJob:
+    id: str
+    group: str | None
+    value: Any
+    state: str
+    """`ready`, `running` or `delayed`."""
+    error: str | None
+    """The error of its last try."""
+    until: datetime | None
+    """The end of its delay, lease or back-off."""
+
+
+@dataclass(frozen=True)
 class DeadJob:
     id: str
     group: str | None
@@ -154,14 +167,17 @@ class Queue:
         """They can be a moment old."""
         return self._ask("GET", "", "safe", counts_in)[0]
 
+    def waiting(self) -> Iterator[WaitingJob]:
+        """The jobs that are not dead. The group that must wait longest comes first. Pages are read as you iterate."""
+        return self._list("/waiting", waiting_job)
+
+    def retry_now(self, id: str | None = None, *, group: str | None = None) -> int:
+        """Ends the back-off or delay of waiting jobs, and returns how many had one."""
+        return self._order("/waiting/retry", id=id, group=group)[0]
+
     def dead(self) -> Iterator[DeadJob]:
         """The latest deaths first. Pages are read as you iterate."""
-        after = None
-        while True:
-            jobs, after = self._ask("GET", "/dead", "safe", dead_in, query={"after": after})[0]
-            yield from jobs
-            if not after:
-                return
+        return self._list("/dead", dead_job)
 
     def retry(self, id: str | None = None, *, group: str | None = None, all: bool = False) -> tuple[int, int]:
         """Puts dead jobs back. Returns how many, and how many are left because their group is full."""
@@ -174,6 +190,17 @@ class Queue:
     def cancel(self, id: str | None = None, *, group: str | None = None) -> int:
         """Removes jobs that are not dead, and returns how many."""
         return self._order("/cancel", id=id, group=group)[0]
+
+    def _list(self, path: str, job_of: Callable[[dict[str, Any]], T]) -> Iterator[T]:
+        def page_in(answer: dict[str, Any]) -> tuple[list[T], str | None]:
+            return [job_of(row) for row in rows_in(answer)], answer.get("next")
+
+        after = None
+        while True:
+            jobs, after = self._ask("GET", path, "safe", page_in, query={"after": after})[0]
+            yield from jobs
+            if not after:
+                return
 
     def _take(
         self, group: str | None, wait: float, lease: float, limit: int, is_over: Callable[[], bool]
@@ -239,19 +266,14 @@ def counts_in(answer: dict[str, Any]) -> Counts:
     return Counts(answer["ready"], answer["running"], answer["delayed"], answer["dead"], answer["displaced"], oldest)
 
 
-def dead_in(answer: dict[str, Any]) -> tuple[list[DeadJob], str | None]:
-    jobs = [
-        DeadJob(
-            row["id"],
-            row["group"],
-            value_in(row),
-            row["cause"],
-            row.get("error"),
-            datetime.fromisoformat(row["died_at"]),
-        )
-        for row in rows_in(answer)
-    ]
-    return jobs, answer.get("next")
+def waiting_job(row: dict[str, Any]) -> WaitingJob:
+    until = datetime.fromisoformat(row["until"]) if "until" in row else None
+    return WaitingJob(row["id"], row["group"], value_in(row), row["state"], row.get("error"), until)
+
+
+def dead_job(row: dict[str, Any]) -> DeadJob:
+    died_at = datetime.fromisoformat(row["died_at"])
+    return DeadJob(row["id"], row["group"], value_in(row), row["cause"], row.get("error"), died_at)
 
 
 def changes_in(answer: dict[str, Any]) -> tuple[int, int]:

@@ -70,6 +70,13 @@ impl Flow {
         codec::unseal(1, CALLBACK.as_bytes(), &codec::from_base64url(text)?).ok()
     }
 
+    /// What the provider sends back with the browser.
+    #[must_use]
+    pub fn state(&self) -> String {
+        let [state, ..] = self.proofs();
+        state
+    }
+
     /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them (Core, 15.5.2).
     fn proofs(&self) -> [String; 3] {
         ["state", "nonce", "verifier"].map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
@@ -151,8 +158,8 @@ impl SignOn {
         self.control.check_membership()?;
         let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
         // Any web page can cause this, so it must not count against the address.
-        let wrong = "the state is wrong: this is not the browser's last sign-in, or it took too long";
-        let flow = flow.filter(|flow| flow.proofs().first() == returned.state.as_ref());
+        let wrong = "the state is wrong: this browser did not begin the sign-in, or it took too long";
+        let flow = flow.filter(|flow| Some(flow.state()) == returned.state);
         let flow = flow.ok_or_else(|| SignInError::Refused(wrong.to_owned()))?;
         let attempt = self.access.attempt(THROTTLED_AS, from)?;
         let session = match Box::pin(self.identify(flow, returned)).await {

@@ -75,18 +75,72 @@ impl Walk {
         }
 
         let content = fs::read(path).map_err(failed)?;
-        if is_private_key(&content) {
-            return Err(format!("{} is a private key, which browsers could download; move it", path.display()));
+        let is_key_store =
+            path.extension().is_some_and(|it| KEY_STORES.iter().any(|kind| it.eq_ignore_ascii_case(kind)));
+        if is_key_store || is_private_key(&content) {
+            return Err(format!("{} has a private key, which browsers could download; move it", path.display()));
         }
         self.entries.insert(format!("{WEB_DIRECTORY}{url_path}"), content);
         Ok(())
     }
 }
 
-/// Recognises the keys of `app keygen` and those in PEM.
+/// The extensions of binary files that exist to hold private keys.
+const KEY_STORES: [&str; 4] = ["p12", "pfx", "jks", "p8"];
+
+/// Whether a file is a private key in DER: a sequence that spans the file, and begins with the version 0 or 1.
+fn is_der_key(content: &[u8]) -> bool {
+    let (length, body) = match content {
+        [0x30, 0x82, high, low, body @ ..] => (usize::from(u16::from_be_bytes([*high, *low])), body),
+        [0x30, 0x81, length, body @ ..] | [0x30, length @ ..=0x7f, body @ ..] => (usize::from(*length), body),
+        _ => return false,
+    };
+    length == body.len() && matches!(body, [0x02, 0x01, 0 | 1, ..])
+}
+
+fn has_private_jwk(json: &serde_json::Value) -> bool {
+    match json {
+        serde_json::Value::Object(members) => {
+            (members.contains_key("kty") && members.contains_key("d")) || members.values().any(has_private_jwk)
+        }
+        serde_json::Value::Array(items) => items.iter().any(has_private_jwk),
+        serde_json::Value::Null
+        | serde_json::Value::Bool(_)
+        | serde_json::Value::Number(_)
+        | serde_json::Value::String(_) => false,
+    }
+}
+
+/// Recognises the keys of `app keygen`, DER and JWK, and those in PEM, PGP, age and PuTTY anywhere in a file. A library that parses
+/// keys has their markers too, so a marker counts only with a key behind it.
 fn is_private_key(content: &[u8]) -> bool {
-    let first_line = content.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
-    first_line.ends_with(b"PRIVATE KEY-----")
+    const MARKERS: [&str; 5] =
+        ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "AGE-SECRET-KEY-1", "AGE-SECRET-KEY-PQ-1", "Private-Lines:"];
+    /// Between a marker and its key there may be line ends, also escaped ones, or the headers of PEM and PGP.
+    const HEADER_CHARS_MAX: usize = 200;
+    const KEY_CHARS_MIN: usize = 40;
+
+    let is_base64 = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
+    let has_key = |rest: &str| {
+        let near = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
+        let before_next_marker = near.split("-----").next().unwrap_or_default();
+        let mut words = before_next_marker.split(|c| !is_base64(c));
+        words.any(|word| word.len() >= KEY_CHARS_MIN && word.contains(|c: char| c.is_ascii_digit()))
+    };
+
+    // Without the zero bytes, ASCII in UTF-16 reads like UTF-8.
+    let text = String::from_utf8_lossy(content).replace('\0', "");
+    let begins_key = |(at, marker): (usize, &str)| {
+        let (before, rest) = text.split_at(at);
+        let is_end = before.rsplit("-----").next().is_some_and(|label| label.starts_with("END "));
+        !is_end && rest.strip_prefix(marker).is_some_and(has_key)
+    };
+    let first_line = text.lines().next().unwrap_or_default().trim();
+    first_line.ends_with("PRIVATE KEY-----")
+        || is_der_key(content)
+        || (text.contains("\"kty\"")
+            && serde_json::from_str(text.trim_start_matches('\u{feff}')).is_ok_and(|json| has_private_jwk(&json)))
+        || MARKERS.iter().any(|marker| text.match_indices(marker).any(begins_key))
         || content.try_into().is_ok_and(|pair| SigningKey::from_keypair_bytes(pair).is_ok())
 }
 
@@ -102,20 +156,115 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
     let directories =
         directories.map(|entry| format!("public: \"{entry}\" does not open that directory; write \"{entry}/\""));
 
-    let blocked = files()
-        .filter(|(path, _)| web.content_security_policy.is_none() && path.ends_with(".html"))
-        .find(|(_, html)| has_inline_script(&String::from_utf8_lossy(html)))
+    let blocked = BLOCKED_BY_DEFAULT.iter().filter(|_| web.content_security_policy.is_none()).filter_map(|blocked| {
+        let (path, _) = files().find(|(path, content)| (blocked.is_in)(path, &String::from_utf8_lossy(content)))?;
+        Some(format!("browsers block {} {path}; {}", blocked.what, blocked.remedy))
+    });
+
+    let is_closed_manifest = |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
+    let has_public_manifest = files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
+    let manifest = files()
+        .filter(|(path, _)| path.ends_with(".html") && !has_public_manifest)
+        .find(|(_, html)| tags(&String::from_utf8_lossy(html), "link").any(is_closed_manifest))
         .map(|(path, _)| {
-            format!("browsers block the inline script of {path}; move it into a file, or set `content_security_policy`")
+            format!(
+                "browsers fetch the web manifest of {path} without the session; add crossorigin=\"use-credentials\" \
+                 to its link, or add it to `public`"
+            )
         });
 
     let large = files().filter(|(_, content)| content.len() > LARGE_FILE_BYTES).map(|(path, content)| {
         format!("{path} has {}; large media belong into a file bucket", units::size(content.len() as u64))
     });
-    directories.chain(blocked).chain(large).collect()
+    directories.chain(blocked).chain(manifest).chain(large).collect()
 }
 
-fn has_inline_script(html: &str) -> bool {
-    let mut attributes = html.split("<script").skip(1).filter_map(|rest| Some(rest.split_once('>')?.0));
-    attributes.any(|it| !it.contains("src=") && !it.contains("json"))
+/// Something that works under a development server, and not under the default `Content-Security-Policy`.
+struct Blocked {
+    /// Takes a file's path and text.
+    is_in: fn(&str, &str) -> bool,
+    /// The path follows it.
+    what: &'static str,
+    remedy: &'static str,
+}
+
+const BLOCKED_BY_DEFAULT: [Blocked; 5] = [
+    Blocked {
+        is_in: |path, html| {
+            path.ends_with(".html") && tags(html, "script").any(|tag| !tag.contains("src=") && !tag.contains("json"))
+        },
+        what: "the inline script of",
+        remedy: "move it into a file, or set `content_security_policy`",
+    },
+    Blocked {
+        is_in: |path, html| path.ends_with(".html") && tags(html, "").any(has_event_handler),
+        what: "attributes such as `onload` in",
+        remedy: "use addEventListener; in Angular, set `inlineCritical` to false",
+    },
+    Blocked {
+        is_in: |path, _| path.ends_with(".wasm"),
+        what: "the WebAssembly of",
+        remedy: "set `content_security_policy` with 'wasm-unsafe-eval' in script-src",
+    },
+    Blocked {
+        is_in: |path, code| is_script(path) && code.contains("Worker(URL.createObjectURL("),
+        what: "the worker from a blob in",
+        remedy: "move it into a file, or set `content_security_policy` with blob: in worker-src",
+    },
+    Blocked {
+        is_in: |path, code| {
+            let mut calls = code.split("fetch(").skip(1).map(|rest| rest.trim_start_matches(['"', '\'', '`']));
+            is_script(path) && calls.any(|url| url.starts_with("data:") || url.starts_with("URL.createObjectURL("))
+        },
+        what: "the fetch of a blob: or data: URL in",
+        remedy: "set `content_security_policy` with these schemes in connect-src",
+    },
+];
+
+fn is_script(path: &str) -> bool {
+    path.ends_with(".js") || path.ends_with(".mjs")
+}
+
+/// The attributes of each start tag whose name begins with `name`.
+fn tags<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
+    html.split('<').skip(1).filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name))
+}
+
+fn has_event_handler(tag: &str) -> bool {
+    let mut names = tag.split_ascii_whitespace().filter_map(|attribute| attribute.split_once('='));
+    names.any(|(name, _)| name.starts_with("on") && name.bytes().all(|byte| byte.is_ascii_alphabetic()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_private_key;
+
+    #[test]
+    fn a_private_key_is_found_anywhere_in_a_file_and_a_parser_of_keys_is_not() {
+        let body = "A1b2".repeat(16);
+        for text in [
+            format!("# created: today\n# public key: age1q\nAGE-SECRET-KEY-1{}\n", body.to_uppercase()),
+            format!("Bag Attributes\r\n-----BEGIN EC PRIVATE KEY-----\r\n{body}\r\n"),
+            format!(r#"{{"private_key": "-----BEGIN PRIVATE KEY-----\n{body}\n"}}"#),
+            format!("-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: office\n\n{body}\n"),
+            format!(r#"{{"keys": [{{"kty": "EC", "crv": "P-256", "d": "{body}"}}]}}"#),
+            format!("PuTTY-User-Key-File-3: ssh-ed25519\nPrivate-Lines: 1\n{body}\n"),
+        ] {
+            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert!(is_private_key(text.as_bytes()) && is_private_key(&utf16), "{text}");
+        }
+
+        let ed25519 =
+            [&[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20], &[7; 32][..]].concat();
+        assert!(is_private_key(&ed25519));
+
+        for text in [
+            r#"if (pem.startsWith("-----BEGIN PRIVATE KEY-----")) return parse(pem);"#.to_owned(),
+            format!(r#"E="-----END PRIVATE KEY-----",A="{body}""#),
+            format!(r#"{{"kty": "EC", "crv": "P-256", "x": "{body}"}}"#),
+            format!("-----BEGIN PUBLIC KEY-----\n{body}\n"),
+        ] {
+            assert!(!is_private_key(text.as_bytes()), "{text}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use crate::support::console::Browser;
 use crate::support::{Node, call, fleets, indexes, maps, members, objects, queues, register, settings, site, sources};
 
 /// The user who submits the forms.
-const ADMIN: &str = "form-admin";
+pub const ADMIN: &str = "form-admin";
 
 /// Each is stored as a value and as a document.
 const CONTENTS: [(&str, &str, &[u8]); 7] = [
@@ -27,7 +27,7 @@ const CONTENTS: [(&str, &str, &[u8]); 7] = [
 pub struct Fixture {
     pub owner: Client,
     pub admin: Browser,
-    node: Node,
+    pub node: Node,
     /// Every configured address leads to one of these two.
     refusing_url: String,
     silent_server: TcpListener,
@@ -125,6 +125,7 @@ impl Fixture {
         queues::put(&self.owner, "", "job").await;
         let job = queues::take(&self.owner, "").await;
         assert_eq!(queues::report(&self.owner, "fail", &job, json!({ "error": "no", "retry": false })).await, 204);
+        queues::put(&self.owner, "delay=1d&group=door", "job").await;
     }
 
     async fn add_access(&self) {
@@ -230,10 +231,13 @@ impl Fixture {
             all.insert(key, json!([reply.header("etag"), reply.header("ringfort-context"), body]));
         }
 
-        // The node makes entries of its own meanwhile, such as for a backup.
-        let audit = get(&self.owner, "audit?limit=1000").await;
-        let by_admin = audit["entries"].as_array().unwrap().iter().filter(|entry| entry.to_string().contains(ADMIN));
-        all.insert("audit".to_owned(), by_admin.cloned().collect());
+        all.insert("audit".to_owned(), self.audit().await);
         all
+    }
+
+    /// The entries of the admin. The node makes entries of its own meanwhile, such as for a backup.
+    pub async fn audit(&self) -> Value {
+        let audit = get(&self.owner, "audit?limit=1000").await;
+        audit["entries"].as_array().unwrap().iter().filter(|entry| entry.to_string().contains(ADMIN)).cloned().collect()
     }
 }

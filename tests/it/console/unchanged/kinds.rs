@@ -92,7 +92,7 @@ pub const FORMS: &[(Kind, &str, &[&str])] = &[
     (Kind::Action, "/claim", &["*"]),
     (Kind::Action, "/data/{bucket}/delete-keys", &["*"]),
     (Kind::Action, "/data/{bucket}/fields", &["Add", "Put in", "Remove *", "Set", "Take out"]),
-    (Kind::Action, "/data/{bucket}/jobs", &["Retry"]),
+    (Kind::Action, "/data/{bucket}/jobs", &["Retry", "Retry now", "Run now"]),
     (Kind::Action, "/data/{bucket}/restore", &["*"]),
     (Kind::Action, "/data/new", &["*"]),
     (Kind::Action, "/fleets/{name}/device", &["*"]),

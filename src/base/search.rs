@@ -1,0 +1,60 @@
+//! Finds what a person has typed or copied into a search field.
+
+use icu_normalizer::DecomposingNormalizerBorrowed;
+
+/// A phrase that matches whatever its letter case, accents and spacing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Phrase(String);
+
+impl Phrase {
+    #[must_use]
+    pub fn new(typed: &str) -> Self {
+        Self(fold(typed).trim().to_owned())
+    }
+
+    /// An empty phrase is in every text.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn is_in(&self, text: &str) -> bool {
+        self.is_empty() || fold(text).contains(&self.0)
+    }
+}
+
+fn fold(text: &str) -> String {
+    let mut folded = String::with_capacity(text.len());
+    for letter in DecomposingNormalizerBorrowed::new_nfd().normalize(text).chars() {
+        match letter {
+            // Accents, and the backticks that pages show as another font.
+            '\u{300}'..='\u{36f}' | '`' => {}
+            _ if letter.is_whitespace() => folded.extend((!folded.ends_with(' ')).then_some(' ')),
+            _ if letter.is_ascii() => folded.push(letter.to_ascii_lowercase()),
+            // Through the capital, ß is ss and ς is σ.
+            _ => folded.extend(letter.to_uppercase().flat_map(char::to_lowercase)),
+        }
+    }
+    folded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Phrase;
+
+    #[test]
+    fn a_phrase_matches_as_a_reader_would_expect() {
+        for (typed, text) in [
+            ("sigsegv ", "killed by SIGSEGV"),
+            ("Lefevre", "Rue Lefèvre"),
+            ("Lefe\u{300}vre", "LEFÈVRE"),
+            ("strasse", "Hauptstraße"),
+            ("machine n2 is", "machine `n2`\n is down"),
+            (" ", "anything"),
+        ] {
+            assert!(Phrase::new(typed).is_in(text), "{typed} in {text}");
+        }
+        assert!(!Phrase::new("n2 down").is_in("n2 is down"));
+    }
+}

@@ -1,0 +1,132 @@
+//! Rewrites a message for a reader who has only a browser: a flag becomes the field of the form, and a command gets the
+//! page that does the same. The command stays beside it, because it names the action on that page.
+
+use crate::show;
+
+/// Each flag with the name and the label of its field.
+const FIELDS: [(&str, &str, &str); 19] = [
+    ("--key FILE", "key", "Private key"),
+    ("--key", "key", "Column with the keys"),
+    ("--encoding", "encoding", "Character encoding"),
+    ("--separator", "separator", "Separator"),
+    ("--sheet", "sheet", "Sheet of a workbook"),
+    ("--skip-lines", "skip_lines", "Lines above the header"),
+    ("--no-header", "no_header", "Columns of a file without a header"),
+    ("--skip-footer", "skip_footer", "Rows of the footer"),
+    ("--bucket", "bucket", "Only this bucket"),
+    ("--as", "as", "Its name here"),
+    ("--replace", "replace", "Replace that bucket"),
+    ("--hold-app", "hold_app", "Hold the app"),
+    ("--without", "without", "Buckets to leave out"),
+    ("--without-app", "without_app", "Leave the app out"),
+    ("--merge", "merge", "Merge buckets"),
+    ("--accept-loss", "accept_loss", "Accept the loss"),
+    ("--accept-overwrite", "accept_overwrite", "The restored objects may overwrite"),
+    ("--gone-for-good", "gone", "It never comes back"),
+    ("--decimal-comma", "type", "Compare as"),
+];
+
+/// The first words of commands, with their page. The first match counts.
+const PAGES: [(&[&str], &str); 19] = [
+    (&["app logs"], "App › Log"),
+    (&["app server", "app secrets", "app start", "app status", "app rollback", "app remove"], "App"),
+    (&["config set web_port"], "Settings › Connections"),
+    (&["config test hub"], "Settings › Vendor"),
+    (&["config test mail"], "Settings › Mail"),
+    (&["config test oidc"], "Settings › Single sign-on"),
+    (&["config reload"], "Settings › Configuration"),
+    (&["backups", "restore", "promote", "config test s3", "config unset backup_key"], "Settings › Backups"),
+    (&["update"], "Settings › Updates"),
+    (&["ca"], "Settings › Certificates"),
+    (&["user link"], "Settings › Users"),
+    (&["bucket", "index", "file", "kv", "register"], "Data"),
+    (&["source"], "Data › Sources"),
+    (&["sink"], "Data › Sinks"),
+    (&["queue create", "queue dead"], "App › Queues"),
+    (&["task"], "App › Tasks"),
+    (&["members", "invite", "leave", "remove", "replace"], "Machines"),
+    (&["ring", "plan"], "Machines › Ring"),
+    (&["site"], "Machines › Second site"),
+];
+
+/// The word before a command or flag, and what it becomes before a page or field.
+const VERBS: [(&str, &str); 6] = [
+    ("run ", "use "),
+    ("Run ", "Use "),
+    ("runs ", "uses "),
+    ("add ", "tick "),
+    ("give ", "use "),
+    ("until ", "until you use "),
+];
+
+/// A message as a sentence for the console.
+pub fn sentence(message: &str) -> String {
+    let paired = message.matches('`').count() / 2 * 2;
+    let mut text = String::new();
+    for (position, part) in message.splitn(paired + 1, '`').enumerate() {
+        if position % 2 == 0 {
+            text += part;
+        } else if let Some(place) = field_in_words(part).or_else(|| page_in_words(part)) {
+            if let Some((old, new)) = VERBS.iter().find(|(old, _)| text.ends_with(old)) {
+                text.replace_range(text.len() - old.len().., new);
+            }
+            text += &place;
+        } else {
+            text += &format!("`{part}`");
+        }
+    }
+    show::sentence(&text)
+}
+
+/// The field of the first flag that a message names.
+pub fn field(message: &str) -> Option<&'static str> {
+    message.split('`').skip(1).step_by(2).find_map(|code| Some(field_of_flag(code)?.1))
+}
+
+fn field_of_flag(code: &str) -> Option<(&'static str, &'static str, &'static str)> {
+    FIELDS.into_iter().find(|(flag, ..)| code == *flag || code.split(' ').next() == Some(flag))
+}
+
+fn field_in_words(code: &str) -> Option<String> {
+    let (flag, _, label) = field_of_flag(code)?;
+    Some(match code.strip_prefix(flag)?.trim().trim_matches('\'') {
+        "" => format!("“{label}”"),
+        value => format!("`{value}` in “{label}”"),
+    })
+}
+
+fn page_in_words(code: &str) -> Option<String> {
+    // No page finds a machine at a new address.
+    let command = code.strip_prefix("ringfort ").filter(|command| !command.starts_with("members find"))?;
+    let begins_with = |words: &&str| command.strip_prefix(words).is_some_and(|it| it.is_empty() || it.starts_with(' '));
+    PAGES
+        .iter()
+        .find(|(commands, _)| commands.iter().any(begins_with))
+        .map(|(_, page)| format!("the page {page} (`{code}`)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{field, sentence};
+
+    #[test]
+    fn flags_become_fields_and_commands_become_pages() {
+        for (message, expected) in [
+            ("name its encoding (`--encoding`)", "Name its encoding (“Character encoding”)."),
+            ("`--key :row` numbers the rows of `a`", "`:row` in “Column with the keys” numbers the rows of `a`."),
+            (
+                "add `--hold-app`, then run `ringfort app start`",
+                "Tick “Hold the app”, then use the page App (`ringfort app start`).",
+            ),
+            ("give its private key (`--key FILE`)", "Give its private key (“Private key”)."),
+            (
+                "off until `ringfort config set web_port 7443`",
+                "Off until you use the page Settings › Connections (`ringfort config set web_port 7443`).",
+            ),
+            ("run `ringfort doctor --accept-loss` `", "Run `ringfort doctor --accept-loss` `."),
+        ] {
+            assert_eq!(sentence(message), expected);
+        }
+        assert_eq!(field("column `a` repeats (`--key`, `--sheet`)"), Some("key"));
+    }
+}

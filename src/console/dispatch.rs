@@ -1,0 +1,156 @@
+//! Renders a page of the console on behalf of another request, with that visitor's rights. A refused form and a live
+//! update thus show exactly what a reload would.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::uri::PathAndQuery;
+use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
+use axum::response::Response;
+use tower_service::Service;
+
+use crate::data::imports::Imports;
+use crate::page::{Refused, Snapshot, Visit};
+use crate::settings::backups;
+use crate::{data, login, logs, page};
+use ringfort_http::peer::Peer;
+use ringfort_http::problem::Problem;
+use ringfort_http::reach;
+use ringfort_http::route::{self, Route};
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+
+/// A `GET` of these routes signs in or holds a stream open.
+const NOT_RENDERED: [&str; 5] =
+    [page::LIVE_PATH, "/data/{bucket}/changes", login::LINK, "/sign-in/oidc", login::sign_on::CALLBACK];
+/// These routes return a file.
+const DOWNLOADS: [&str; 7] = [
+    logs::DOWNLOAD,
+    backups::DOWNLOAD,
+    data::RAW,
+    data::IMPORT_ERRORS,
+    data::export::PATH,
+    "/settings/about/sbom",
+    "/settings/about/notices",
+];
+
+/// The console's handlers, without the gate and the middleware.
+pub struct Dispatcher {
+    router: Router,
+    imports: Arc<Imports>,
+}
+
+/// What handlers read of a request, apart from its URL.
+pub struct Visitor {
+    pub visit: Visit,
+    uri: Uri,
+    headers: HeaderMap,
+    peer: Option<Peer>,
+}
+
+impl Visitor {
+    pub fn of(parts: &Parts) -> Self {
+        Self {
+            visit: Visit::of(&parts.uri, &parts.headers, &parts.extensions),
+            uri: parts.uri.clone(),
+            headers: parts.headers.clone(),
+            peer: parts.extensions.get().copied(),
+        }
+    }
+}
+
+impl Dispatcher {
+    pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
+        Self { router: route::router_of(crate::route_set().rows).with_state(node.clone()), imports }
+    }
+
+    /// The page at `url` as it is now.
+    pub async fn render(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
+        self.call(visitor, url, Extensions::new()).await
+    }
+
+    /// Like [`Self::render`], for a page that must not update itself.
+    pub async fn render_snapshot(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
+        let mut extensions = Extensions::new();
+        extensions.insert(Snapshot(url.to_owned()));
+        self.call(visitor, url, extensions).await
+    }
+
+    async fn call(&self, visitor: &Visitor, url: &str, mut extensions: Extensions) -> Result<String, Problem> {
+        let caller = &visitor.visit.caller;
+        check_access(caller, page_route(url).ok_or_else(no_page)?)?;
+
+        // HTTP/2 has the host in the URI.
+        let mut uri = visitor.uri.clone().into_parts();
+        uri.path_and_query = Some(url.parse::<PathAndQuery>().map_err(|_invalid| no_page())?);
+        extensions.insert(caller.clone());
+        extensions.insert(Arc::clone(&self.imports));
+        if let Some(peer) = visitor.peer {
+            extensions.insert(peer);
+        }
+
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = Uri::from_parts(uri).map_err(|_invalid| no_page())?;
+        *request.headers_mut() = visitor.headers.clone();
+        *request.extensions_mut() = extensions;
+
+        let Ok(mut response) = self.router.clone().call(request).await;
+        match response.extensions_mut().remove() {
+            Some(Refused(problem)) => Err(problem),
+            None if is_html(&response) => read_html(response.into_body()).await,
+            None => Err(no_page()),
+        }
+    }
+}
+
+/// The route of a URL. A fixed segment wins over a parameter, as in the router.
+pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
+    let path = url.split(['?', '#']).next().unwrap_or_default();
+    let matches = |pattern: &str| {
+        let mut segments = pattern.split('/').zip(path.split('/'));
+        pattern.split('/').count() == path.split('/').count()
+            && segments.all(|(expected, given)| expected == given || expected.starts_with('{'))
+    };
+
+    let routes = crate::route_set().rows.iter().filter(|route| matches(route.path));
+    let best = routes.clone().min_by_key(|route| route.path.matches('{').count())?;
+    routes.into_iter().find(|route| route.path == best.path && route.method == method)
+}
+
+/// The route of a URL, if that may be rendered on behalf of another request.
+pub fn page_route(url: &str) -> Option<&'static Route> {
+    route_of("GET", url).filter(|route| !NOT_RENDERED.contains(&route.path) && !DOWNLOADS.contains(&route.path))
+}
+
+pub fn is_download(url: &str) -> bool {
+    route_of("GET", url).is_some_and(|route| DOWNLOADS.contains(&route.path))
+}
+
+/// The gate's check of rights.
+pub fn check_access(caller: &Caller, route: &Route) -> Result<(), Problem> {
+    if route.need == Need::Nothing {
+        return Ok(());
+    }
+    caller.check(route.need)?;
+    // No route of the console opens to a part of the data, so the URL does not matter.
+    reach::check(caller, route.need, route.touches, &Uri::default())
+}
+
+pub fn is_html(response: &Response) -> bool {
+    response.headers().get(header::CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
+}
+
+/// Takes a rendered page out of its response.
+pub async fn read_html(body: Body) -> Result<String, Problem> {
+    let internal = |error: String| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", error);
+    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|error| internal(error.to_string()))?;
+    String::from_utf8(bytes.into()).map_err(|error| internal(error.to_string()))
+}
+
+fn no_page() -> Problem {
+    Problem::bad_request("bad_parameter", "this is no page of the console")
+}

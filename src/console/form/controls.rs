@@ -1,0 +1,160 @@
+//! Finds the forms of a rendered page, and the values that a browser would submit for them.
+
+use std::collections::BTreeSet;
+
+use crate::form::Form;
+use crate::html::{Document, ElementId};
+
+/// A form as a page shows it.
+pub struct PageForm {
+    pub element: ElementId,
+    pub controls: Vec<Control>,
+}
+
+/// An enabled element with a name.
+pub struct Control {
+    pub element: ElementId,
+    pub name: String,
+    pub kind: ControlKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ControlKind {
+    Line,
+    Area,
+    Select,
+    /// A check box or a radio button.
+    Toggle,
+    /// A password, or a field with `data-secret`. It never goes back to the browser.
+    Secret,
+    File,
+    /// Tells this form from others with the same action.
+    Hidden,
+    /// A hidden field with `data-version`. It may differ each time that the same form is rendered.
+    Version,
+    Button,
+}
+
+impl ControlKind {
+    pub fn is_visible(self) -> bool {
+        !matches!(self, Self::Hidden | Self::Version | Self::Button)
+    }
+}
+
+impl PageForm {
+    pub fn all(document: &Document<'_>) -> Vec<Self> {
+        let parse = |element| {
+            let controls = document.descendants(element).into_iter().filter_map(|id| Control::parse(document, id));
+            Self { element, controls: controls.collect() }
+        };
+        document.all("form").into_iter().map(parse).collect()
+    }
+
+    /// The form that sends such a request. A `GET` form is found by the path of `url`.
+    pub fn find(document: &Document<'_>, method: &str, url: &str, submitted: &Form) -> Option<Self> {
+        let mut forms = Self::all(document);
+        forms.retain(|form| form.has_target(document, method, url) && !form.contradicts(document, submitted));
+        forms.retain(|form| form.has_most_fields_of(submitted));
+        forms.into_iter().rev().max_by_key(|form| form.likeness(submitted))
+    }
+
+    /// The values under one name, in the order of the page.
+    pub fn values(&self, document: &Document<'_>, name: &str) -> Vec<String> {
+        let controls = self.controls.iter().filter(|control| control.name == name);
+        controls.filter_map(|control| control.value(document)).collect()
+    }
+
+    fn has_target(&self, document: &Document<'_>, method: &str, url: &str) -> bool {
+        let form = &document[self.element];
+        let buttons = document.descendants(self.element).into_iter().map(|id| &document[id]);
+        buttons.chain([form]).any(|element| {
+            let its_method = element.get("formmethod").or(form.get("method")).unwrap_or("get".into());
+            let action = element.get("formaction").or(form.get("action"));
+            its_method.eq_ignore_ascii_case(method) && action.is_none_or(|it| it.split('#').next() == Some(url))
+        })
+    }
+
+    /// Whether the request has a value that no hidden field or button of that name offers.
+    fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
+        let mut fixed = self.controls.iter().filter(|it| matches!(it.kind, ControlKind::Hidden | ControlKind::Button));
+        fixed.any(|control| {
+            let offered = self.values(document, &control.name);
+            submitted.all(&control.name).any(|value| !offered.iter().any(|it| super::is_same_text(value, it)))
+        })
+    }
+
+    /// An optional field, such as the box that removes a secret, may have left the form since it was shown.
+    fn has_most_fields_of(&self, submitted: &Form) -> bool {
+        let names: BTreeSet<_> = submitted.names().filter(|name| !name.starts_with('_')).collect();
+        let missing = names.iter().filter(|name| self.controls.iter().all(|control| control.name != **name)).count();
+        missing == 0 || 2 * missing < names.len()
+    }
+
+    /// Counts the submitted fields that this form has, less its fields that a browser would have submitted too.
+    fn likeness(&self, submitted: &Form) -> i32 {
+        let score = |control: &Control| match control.kind {
+            _ if submitted.has(&control.name) => 1,
+            ControlKind::Hidden | ControlKind::Line | ControlKind::Area | ControlKind::Select => -1,
+            ControlKind::Toggle
+            | ControlKind::Secret
+            | ControlKind::File
+            | ControlKind::Version
+            | ControlKind::Button => 0,
+        };
+        self.controls.iter().map(score).sum()
+    }
+}
+
+impl Control {
+    fn parse(document: &Document<'_>, id: ElementId) -> Option<Self> {
+        let element = &document[id];
+        let kind = match (element.name, element.get("type").as_deref()) {
+            _ if element.has("disabled") => return None,
+            _ if element.has("data-secret") => ControlKind::Secret,
+            ("button", _) => ControlKind::Button,
+            ("textarea", _) => ControlKind::Area,
+            ("select", _) => ControlKind::Select,
+            ("input", Some("checkbox" | "radio")) => ControlKind::Toggle,
+            ("input", Some("password")) => ControlKind::Secret,
+            ("input", Some("file")) => ControlKind::File,
+            ("input", Some("hidden")) if element.has("data-version") => ControlKind::Version,
+            ("input", Some("hidden")) => ControlKind::Hidden,
+            ("input", _) => ControlKind::Line,
+            _ => return None,
+        };
+
+        // The middleware's own fields begin with an underscore.
+        let name = element.get("name").filter(|name| !name.starts_with('_'))?;
+        Some(Self { element: id, name: name.into_owned(), kind })
+    }
+
+    /// What a browser submits if the control is left alone.
+    fn value(&self, document: &Document<'_>) -> Option<String> {
+        let element = &document[self.element];
+        let value = element.get("value").unwrap_or_default();
+        match self.kind {
+            ControlKind::Hidden | ControlKind::Version | ControlKind::Button => Some(value.into_owned()),
+            ControlKind::Line => Some(value.replace(['\r', '\n'], "")),
+            ControlKind::Toggle => element.has("checked").then(|| toggle_value(document, self.element)),
+            ControlKind::Secret | ControlKind::File => None,
+            ControlKind::Area => {
+                // A parser drops one line end after the start tag.
+                let text = document.text(self.element);
+                Some(text.strip_prefix('\n').unwrap_or(&text).to_owned())
+            }
+            ControlKind::Select => {
+                let options = document.descendants(self.element);
+                let chosen = options.iter().find(|id| document[**id].has("selected")).or(options.first())?;
+                Some(option_value(document, *chosen))
+            }
+        }
+    }
+}
+
+pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
+    document[input].get("value").unwrap_or("on".into()).into_owned()
+}
+
+pub fn option_value(document: &Document<'_>, option: ElementId) -> String {
+    document[option].get("value").unwrap_or_else(|| document.text(option)).into_owned()
+}

@@ -1,0 +1,128 @@
+//! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has the reason beside the
+//! field that caused it.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+
+use crate::form::controls::{Control, ControlKind, PageForm, option_value, toggle_value};
+use crate::form::{self, Form, stale};
+use crate::html::{Document, ElementId};
+use crate::{advice, parts, show};
+use ringfort_http::problem::Problem;
+
+/// The id of the element that holds the reason.
+const REFUSAL_ID: &str = "refusal";
+
+/// Without a form, as after a stale link or button, the reason stands at the top of the page.
+pub fn show_refusal(document: &mut Document<'_>, form: Option<&PageForm>, submitted: &Form, problem: &Problem) {
+    for id in [document.all("input"), document.all("textarea")].concat() {
+        document[id].remove("autofocus");
+    }
+
+    let Some(form) = form else {
+        if let Some(main) = document.all("main").first() {
+            document.prepend(*main, reason(problem, " autofocus"));
+        }
+        return;
+    };
+
+    refill(document, form, submitted, problem);
+    for id in [document.ancestors(form.element), document.descendants(form.element)].concat() {
+        if document[id].name == "details" {
+            document[id].toggle("open", true);
+        }
+    }
+
+    match blamed_control(form, problem) {
+        Some(control) => mark(document, form, control.element, problem),
+        None if form.controls.iter().any(|control| control.kind.is_visible()) => {
+            document.prepend(form.element, reason(problem, " autofocus"));
+        }
+        // A lone button may stand in a table's cell or a heading.
+        None => show_refusal(document, None, submitted, problem),
+    }
+}
+
+fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, problem: &Problem) {
+    let is_conflict = problem.code == stale::CONFLICT;
+    let mut positions = BTreeMap::<&str, usize>::new();
+
+    for Control { element: id, name, kind } in &form.controls {
+        let position = positions.entry(name).or_default();
+        let typed = submitted.all(name).nth(*position);
+        *position += 1;
+
+        // The page has the stored value, which may be somebody's newer one.
+        if stale::is_untouched(submitted, name) {
+            continue;
+        }
+        match (kind, typed) {
+            (ControlKind::Toggle, _) => {
+                let value = toggle_value(document, *id);
+                document[*id].toggle("checked", submitted.all(name).any(|it| it == value));
+            }
+            (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
+            // The user has now seen the conflict, so the next submission builds on the page's version.
+            (ControlKind::Version, _) if is_conflict => {}
+            (ControlKind::Secret, Some("")) => {}
+            (ControlKind::Secret, Some(_)) => {
+                // Otherwise the corrected form would be saved without it. If it may be at fault, leaving it out may be the remedy.
+                document[*id].toggle("required", problem.field.as_deref().is_some_and(|field| field != name));
+                document[*id].set("placeholder", "Enter it again");
+            }
+            // A private key that was pasted by mistake is a secret too.
+            (_, Some(typed)) if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
+            (ControlKind::Line | ControlKind::Version, Some(typed)) => {
+                document[*id].set("value", typed);
+                // A date input would drop a time of day.
+                if document[*id].get("type").as_deref() == Some("date") && !typed.is_empty() {
+                    document[*id].remove("type");
+                }
+            }
+            (ControlKind::Area, Some(typed)) => document.set_text(*id, &format!("\n{typed}")),
+            (ControlKind::Select, Some(typed)) => {
+                for option in document.descendants(*id) {
+                    let is_chosen = option_value(document, option) == typed;
+                    document[option].toggle("selected", is_chosen);
+                }
+            }
+        }
+    }
+}
+
+/// The control that the problem names. Invalid input without a name is that of a form's last file, or of its only field.
+fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
+    let visible: Vec<_> = form.controls.iter().filter(|control| control.kind.is_visible()).collect();
+    let named = problem.field.as_deref().or_else(|| advice::field(&problem.detail)).and_then(|field| {
+        // A list, such as `scopes`, is a box for each `scope`.
+        visible.iter().find(|control| field == control.name || field.strip_suffix('s') == Some(&control.name))
+    });
+
+    let is_invalid = matches!(problem.status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
+    match (named, visible.as_slice()) {
+        (Some(named), _) => Some(named),
+        (None, [only]) if is_invalid => Some(only),
+        (None, all) if is_invalid => all.iter().rfind(|control| control.kind == ControlKind::File).copied(),
+        (None, _) => None,
+    }
+}
+
+fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, problem: &Problem) {
+    let hints = document[control].get("aria-describedby").unwrap_or_default().into_owned();
+    document[control].set("aria-describedby", format!("{REFUSAL_ID} {hints}").trim_end());
+    document[control].set("aria-invalid", "true");
+    document[control].toggle("autofocus", true);
+
+    let mut within_form = document.ancestors(control).into_iter().take_while(|id| *id != form.element);
+    let group = within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
+    document.append(group.unwrap_or(form.element), reason(problem, ""));
+}
+
+fn reason(problem: &Problem, attributes: &str) -> String {
+    // These quote what users have written, and advise nothing.
+    let is_quotation = [stale::CONFLICT, form::TAKEN].contains(&problem.code);
+    let text = if is_quotation { show::sentence(&problem.detail) } else { advice::sentence(&problem.detail) };
+    let notice = parts::notice("bad", show::with_code(text));
+    format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{attributes}>{notice}</div>")
+}

@@ -1,0 +1,80 @@
+//! Refuses a form that would undo a change which somebody else has made since it was shown.
+//!
+//! A form with `data-edit` gets a hidden field with a digest of each of its values. At its submission the page is
+//! rendered again, and a value that has no digest there has changed.
+
+use std::collections::BTreeSet;
+
+use axum::http::StatusCode;
+
+use crate::form::Form;
+use crate::form::controls::{ControlKind, PageForm};
+use crate::html::Document;
+use ringfort_base::checksum;
+use ringfort_http::problem::Problem;
+
+pub const SHOWN_FIELD: &str = "_shown";
+/// The code of a refusal because of somebody else's newer change.
+pub const CONFLICT: &str = "condition_failed";
+
+/// The value of [`SHOWN_FIELD`] for a form as it is rendered.
+pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
+    let all: Vec<_> = names(form).into_iter().map(|name| digest(name, form.values(document, name))).collect();
+    all.join(".")
+}
+
+/// Fails if the page has changed in a field that the submission would set to something else.
+pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
+    let conflicts = names(form).into_iter().filter(|name| {
+        let current = digest(name, form.values(document, name));
+        !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
+    });
+    let Some(name) = conflicts.into_iter().next() else { return Ok(()) };
+
+    let is_visible = form.controls.iter().any(|control| control.name == name && control.kind.is_visible());
+    let detail = if !is_visible {
+        "somebody changed this after you opened the form; nothing was saved; save again to replace their change".into()
+    } else if is_untouched(submitted, name) {
+        "somebody changed this field after you opened the form; nothing was saved; the form now has their change and \
+         yours, so check it and save again"
+            .to_owned()
+    } else {
+        let theirs = form.values(document, name).join(", ");
+        let theirs = if theirs.is_empty() { "nothing".to_owned() } else { format!("`{theirs}`") };
+        format!(
+            "somebody changed this field to {theirs} after you opened the form; nothing was saved; save again to \
+             replace their change"
+        )
+    };
+    Err(Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail).in_field(name))
+}
+
+/// The refusal of a form that its page no longer has.
+pub fn form_is_gone() -> Problem {
+    let detail = "somebody changed this after you opened the form, and it cannot be edited any more; nothing was saved";
+    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
+}
+
+/// Whether a field came back as it was shown.
+pub fn is_untouched(submitted: &Form, name: &str) -> bool {
+    was_shown(submitted, &digest(name, submitted.all(name)))
+}
+
+fn was_shown(submitted: &Form, digest: &str) -> bool {
+    submitted.text(SHOWN_FIELD).split('.').any(|shown| shown == digest)
+}
+
+/// The fields that show something stored.
+fn names(form: &PageForm) -> BTreeSet<&str> {
+    let ignored = [ControlKind::Secret, ControlKind::File, ControlKind::Hidden, ControlKind::Button];
+    form.controls.iter().filter(|it| !ignored.contains(&it.kind)).map(|it| it.name.as_str()).collect()
+}
+
+fn digest(name: &str, values: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut text = name.to_owned();
+    for value in values {
+        text.push('\0');
+        text += &super::with_lf(value.as_ref());
+    }
+    format!("{:x}", checksum::sha256_u64(&[text.as_bytes()]))
+}

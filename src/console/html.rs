@@ -1,0 +1,254 @@
+//! Edits a page that a template has rendered. Templates escape all text and close every element, so a tokenizer is
+//! enough, and what is not edited stays byte for byte.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use askama::filters::Html;
+use axum::http::StatusCode;
+use quick_xml::Reader;
+use quick_xml::events::{BytesStart, Event};
+
+use ringfort_base::sort;
+use ringfort_http::problem::Problem;
+
+/// The elements that make up links and forms. All others count as text.
+const TRACKED: [&str; 11] =
+    ["a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select", "textarea"];
+
+/// An element's position in its document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ElementId(usize);
+
+pub struct Document<'h> {
+    html: &'h str,
+    /// In the order of their start tags.
+    elements: Vec<Element>,
+    /// Replacements outside start tags.
+    edits: Vec<(Range<usize>, String)>,
+}
+
+pub struct Element {
+    pub name: &'static str,
+    /// The values are escaped.
+    attributes: Vec<(String, String)>,
+    start_tag: Range<usize>,
+    content_end: usize,
+    parent: Option<ElementId>,
+    is_changed: bool,
+}
+
+impl<'h> Document<'h> {
+    pub fn parse(html: &'h str) -> Result<Self, Problem> {
+        let elements = parse_elements(html).map_err(|error| {
+            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", format!("this page is malformed: {error}"))
+        })?;
+        Ok(Self { html, elements, edits: Vec::new() })
+    }
+
+    pub fn all(&self, name: &str) -> Vec<ElementId> {
+        self.ids().filter(|id| self[*id].name == name).collect()
+    }
+
+    pub fn descendants(&self, of: ElementId) -> Vec<ElementId> {
+        let end = self[of].content_end;
+        self.ids().skip(of.0 + 1).take_while(|id| self[*id].start_tag.start < end).collect()
+    }
+
+    /// The nearest one comes first.
+    pub fn ancestors(&self, of: ElementId) -> Vec<ElementId> {
+        std::iter::successors(self[of].parent, |id| self[*id].parent).collect()
+    }
+
+    /// The content of an element that holds only text.
+    pub fn text(&self, of: ElementId) -> Cow<'h, str> {
+        unescape(self.html.get(self[of].content()).unwrap_or_default())
+    }
+
+    pub fn set_text(&mut self, of: ElementId, text: &str) {
+        self.edits.push((self[of].content(), escape(text)));
+    }
+
+    pub fn prepend(&mut self, to: ElementId, html: String) {
+        let at = self[to].start_tag.end;
+        self.edits.push((at..at, html));
+    }
+
+    pub fn append(&mut self, to: ElementId, html: String) {
+        let at = self[to].content_end;
+        self.edits.push((at..at, html));
+    }
+
+    pub fn render(mut self) -> String {
+        let changed = self.elements.iter().filter(|element| element.is_changed);
+        self.edits.extend(changed.map(|element| (element.start_tag.clone(), element.render_start_tag())));
+        sort::by_key(&mut self.edits, |(range, _)| (range.start, range.end));
+
+        let mut output = String::with_capacity(self.html.len());
+        let mut copied = 0;
+        for (range, replacement) in &self.edits {
+            output.push_str(self.html.get(copied..range.start).unwrap_or_default());
+            output.push_str(replacement);
+            copied = range.end;
+        }
+        output + self.html.get(copied..).unwrap_or_default()
+    }
+
+    fn ids(&self) -> impl Iterator<Item = ElementId> + use<> {
+        (0..self.elements.len()).map(ElementId)
+    }
+}
+
+impl std::ops::Index<ElementId> for Document<'_> {
+    type Output = Element;
+
+    #[expect(clippy::indexing_slicing, reason = "only the document creates ids")]
+    fn index(&self, id: ElementId) -> &Element {
+        &self.elements[id.0]
+    }
+}
+
+impl std::ops::IndexMut<ElementId> for Document<'_> {
+    #[expect(clippy::indexing_slicing, reason = "only the document creates ids")]
+    fn index_mut(&mut self, id: ElementId) -> &mut Element {
+        &mut self.elements[id.0]
+    }
+}
+
+impl Element {
+    pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.attributes.iter().find(|(known, _)| known == name).map(|(_, value)| unescape(value))
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.attributes.iter().any(|(known, _)| known == name)
+    }
+
+    pub fn has_class(&self, class: &str) -> bool {
+        self.get("class").is_some_and(|classes| classes.split(' ').any(|it| it == class))
+    }
+
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.is_changed = true;
+        match self.attributes.iter_mut().find(|(known, _)| known == name) {
+            Some((_, old)) => *old = escape_attribute(value),
+            None => self.attributes.push((name.to_owned(), escape_attribute(value))),
+        }
+    }
+
+    pub fn remove(&mut self, name: &str) {
+        self.is_changed |= self.has(name);
+        self.attributes.retain(|(known, _)| known != name);
+    }
+
+    /// Sets or removes a boolean attribute.
+    pub fn toggle(&mut self, name: &str, is_set: bool) {
+        if is_set { self.set(name, "") } else { self.remove(name) }
+    }
+
+    fn content(&self) -> Range<usize> {
+        self.start_tag.end..self.content_end
+    }
+
+    fn render_start_tag(&self) -> String {
+        let mut tag = format!("<{}", self.name);
+        for (name, value) in &self.attributes {
+            let is_boolean = value.is_empty() && name != "value";
+            tag += &if is_boolean { format!(" {name}") } else { format!(" {name}=\"{value}\"") };
+        }
+        tag + ">"
+    }
+}
+
+pub fn escape(text: &str) -> String {
+    let Ok(escaped) = askama::filters::escape(text, Html);
+    escaped.to_string()
+}
+
+/// Characters that steer a terminal or the direction of text become references, so the page's source stays harmless.
+fn escape_attribute(text: &str) -> String {
+    let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
+    escape(text).chars().map(|c| if steers(c) { format!("&#{};", u32::from(c)) } else { c.to_string() }).collect()
+}
+
+/// Only a template's own text has named references that XML lacks, and nothing compares that text.
+fn unescape(html: &str) -> Cow<'_, str> {
+    quick_xml::escape::unescape(html).unwrap_or(Cow::Borrowed(html))
+}
+
+fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
+    let mut reader = Reader::from_str(html);
+    let config = reader.config_mut();
+    config.check_end_names = false;
+    config.allow_unmatched_ends = true;
+    config.allow_dangling_amp = true;
+
+    let position = |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
+    let mut elements: Vec<Element> = Vec::new();
+    let mut open = Vec::new();
+    loop {
+        let start = position(&reader);
+        let event = reader.read_event()?;
+        if let Event::Start(tag) = &event
+            && let Some(name) = TRACKED.into_iter().find(|name| *name == tag.name().0)
+        {
+            let end = position(&reader);
+            let parent = open.last().copied();
+            if name != "input" {
+                open.push(ElementId(elements.len()));
+            }
+            let attributes = parse_attributes(tag)?;
+            elements.push(Element {
+                name,
+                attributes,
+                start_tag: start..end,
+                content_end: end,
+                parent,
+                is_changed: false,
+            });
+        } else if let Event::End(tag) = &event
+            && TRACKED.contains(&tag.name().0)
+            && let Some(element) = open.pop().and_then(|id| elements.get_mut(id.0))
+        {
+            element.content_end = start;
+        } else if event == Event::Eof {
+            return Ok(elements);
+        }
+    }
+}
+
+fn parse_attributes(tag: &BytesStart<'_>) -> Result<Vec<(String, String)>, quick_xml::Error> {
+    let mut attributes = Vec::new();
+    for attribute in tag.html_attributes().with_checks(false) {
+        let attribute = attribute?;
+        attributes.push((attribute.key.0.to_owned(), attribute.value.into_owned()));
+    }
+    Ok(attributes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Document;
+
+    #[test]
+    fn only_what_is_edited_changes() {
+        let html = "<!doctype html><p>a &nbsp;& b<br><form  id=\"f\"><div><input name=\"a\" required value=\"&#34;\"></div>\
+                    <textarea>\n&#60;x</textarea></form><a href=\"/\">z</a>";
+        assert_eq!(Document::parse(html).unwrap().render(), html);
+
+        let mut document = Document::parse(html).unwrap();
+        let form = document.all("form")[0];
+        let [_, input, area] = document.descendants(form)[..] else { panic!() };
+        assert_eq!((document[input].get("value").as_deref(), &*document.text(area)), (Some("\""), "\n<x"));
+        assert_eq!(document.ancestors(input).last(), Some(&form));
+
+        document[input].set("value", "\"><");
+        document.set_text(area, "</textarea>");
+        document.prepend(form, "<hr>".to_owned());
+        assert_eq!(
+            document.render(),
+            "<!doctype html><p>a &nbsp;& b<br><form  id=\"f\"><hr><div><input name=\"a\" required \
+             value=\"&#34;&#62;&#60;\"></div><textarea>&#60;/textarea&#62;</textarea></form><a href=\"/\">z</a>"
+        );
+    }
+}

@@ -1,0 +1,251 @@
+//! The middleware around every handler of the console. It gives all pages and forms the same behaviour, so a handler
+//! only returns a page, a redirect or a refusal:
+//!
+//! - A refusal is shown on the page of its form, with all input but secrets.
+//! - A form with `data-edit` is refused if what it showed has changed.
+//! - A page that answers a `POST` is reached by a redirect.
+//! - A link to a page that the visitor may not open becomes plain text.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{Html, IntoResponse, Response};
+
+use crate::data::imports::Imports;
+use crate::dispatch::{self, Dispatcher, Visitor};
+use crate::form::controls::PageForm;
+use crate::form::results::Results;
+use crate::form::{self, Form, refill, stale};
+use crate::html::{self, Document};
+use crate::page::{self, Answer, Refused, Snapshot, Visit};
+use crate::settings::shared;
+use ringfort_http::origin;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_proto::access::audit::Via;
+
+/// The hidden field with the URL of a form's page.
+const PAGE_FIELD: &str = "_page";
+/// These parameters report an earlier success, which must not stand beside a later refusal.
+const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
+
+pub struct Responder {
+    node: Node,
+    pub dispatcher: Dispatcher,
+    results: Results,
+}
+
+/// A request, as the form that has sent it.
+struct Submission {
+    method: &'static str,
+    /// The form's action.
+    url: String,
+    fields: Form,
+    /// The pages that may have the form, the likeliest first.
+    pages: Vec<String>,
+}
+
+pub async fn middleware(State(responder): State<Arc<Responder>>, request: Request, next: Next) -> Response {
+    let (mut parts, body) = request.into_parts();
+    parts.extensions.insert(Arc::clone(&responder));
+    let visitor = Visitor::of(&parts);
+
+    let answer = if parts.method == Method::POST {
+        let fields = form::receive(&responder.node, &mut parts, body).await;
+        Box::pin(responder.post(&visitor, parts, fields, next)).await
+    } else {
+        Box::pin(responder.get(&visitor, parts, next)).await
+    };
+    page::lock_down(answer.unwrap_or_else(|Refused(problem)| page::refuse(&responder.node, &visitor.visit, &problem)))
+}
+
+impl Responder {
+    pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
+        let results = Results::new(node.cluster.who.node);
+        Self { node: node.clone(), dispatcher: Dispatcher::new(node, imports), results }
+    }
+
+    async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> Answer {
+        if let Some(result) = self.results.take(&visitor.visit.caller, &parts.uri) {
+            return result;
+        }
+
+        let uri = parts.uri.clone();
+        if dispatch::is_download(uri.path()) && origin::is_foreign(&parts.headers) {
+            let detail = "a page of another origin cannot start a download of the console";
+            return Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail).into());
+        }
+
+        let mut response = next.run(Request::from_parts(parts, ().into())).await;
+        let Some(Refused(problem)) = response.extensions_mut().remove() else {
+            return complete_response(response, &visitor.visit).await;
+        };
+
+        // Only a wrong filter or a refused download has a page on which it can be corrected.
+        let is_invalid =
+            [StatusCode::BAD_REQUEST, StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY].contains(&problem.status);
+        let is_correctable = (is_invalid && uri.query().is_some()) || dispatch::is_download(uri.path());
+        let Some(fields) = Form::parse(uri.query().unwrap_or_default()).ok().filter(|_| is_correctable) else {
+            return Err(problem.into());
+        };
+        let url = uri.path().to_owned();
+        let submission = Submission { method: "GET", pages: pages_above(&url), url, fields };
+        self.show_refusal(visitor, &submission, problem, None).await
+    }
+
+    async fn post(&self, visitor: &Visitor, mut parts: Parts, fields: Form, next: Next) -> Answer {
+        let url = visitor.visit.here.clone();
+        let named = fields.given(PAGE_FIELD).map(page::local_path).filter(|it| dispatch::page_route(it).is_some());
+        let pages: Vec<_> = named.map(str::to_owned).into_iter().chain(pages_above(&url)).collect();
+        let here = pages.first().cloned().unwrap_or_else(|| "/".to_owned());
+        let submission = Submission { method: "POST", url, fields, pages };
+
+        if submission.fields.has(stale::SHOWN_FIELD) {
+            self.node.control.catch_up_if_possible().await;
+            let page = match self.dispatcher.render_snapshot(visitor, &here).await {
+                Ok(page) => page,
+                Err(problem) => return self.show_refusal(visitor, &submission, problem, None).await,
+            };
+            if let Err(problem) = submission.check_not_stale(&page) {
+                return self.show_refusal(visitor, &submission, problem, Some(page)).await;
+            }
+        }
+
+        parts.extensions.insert(Snapshot(here.clone()));
+        let mut response = next.run(Request::from_parts(parts, ().into())).await;
+        let refusal = response.extensions_mut().remove();
+        let here = response.extensions_mut().remove().map_or(here, |Snapshot(url)| url);
+        let visit = Visit { here, ..visitor.visit.clone() };
+        match refusal {
+            Some(Refused(problem)) if dispatch::is_html(&response) => {
+                let page = dispatch::read_html(response.into_body()).await?;
+                self.show_refusal(visitor, &submission, problem, Some(page)).await
+            }
+            Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
+            None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
+                let page = complete(&dispatch::read_html(response.into_body()).await?, &visit)?;
+                self.results.store(&visit.caller, &visit.here, page)
+            }
+            None => complete_response(response, &visit).await,
+        }
+    }
+
+    /// `page` is the form's page, if that is rendered already.
+    async fn show_refusal(
+        &self,
+        visitor: &Visitor,
+        submission: &Submission,
+        problem: Problem,
+        mut page: Option<String>,
+    ) -> Answer {
+        let mut here = submission.pages.first();
+        for url in &submission.pages {
+            if page.is_none() {
+                page = self.dispatcher.render_snapshot(visitor, url).await.ok();
+                here = Some(url);
+            }
+        }
+        let (Some(page), Some(here)) = (page, here) else { return Err(problem.into()) };
+
+        // The digests must be those of the stored values, so they are taken before the form is filled in.
+        let page = complete(&page, &Visit { here: here.clone(), ..visitor.visit.clone() })?;
+        let mut document = Document::parse(&page)?;
+        let form = submission.find_form(&document);
+        refill::show_refusal(&mut document, form.as_ref(), &submission.fields, &problem);
+        Ok(page::with_status_of(&problem, Html(document.render()).into_response()))
+    }
+}
+
+impl Submission {
+    fn find_form(&self, document: &Document<'_>) -> Option<PageForm> {
+        PageForm::find(document, self.method, &self.url, &self.fields)
+    }
+
+    fn check_not_stale(&self, page: &str) -> Result<(), Problem> {
+        let document = Document::parse(page)?;
+        let form = self.find_form(&document).ok_or_else(stale::form_is_gone)?;
+        stale::check(&document, &form, &self.fields)
+    }
+}
+
+/// The URL itself and the paths above it, as far as they are pages.
+fn pages_above(url: &str) -> Vec<String> {
+    let path = url.split('?').next().unwrap_or_default();
+    let above = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
+    let pages = [url]
+        .into_iter()
+        .chain(shared::page_of_action(path))
+        .chain(above)
+        .filter(|it| dispatch::page_route(it).is_some());
+    pages.map(str::to_owned).collect()
+}
+
+async fn complete_response(response: Response, visit: &Visit) -> Answer {
+    if !dispatch::is_html(&response) {
+        return Ok(response);
+    }
+
+    let (mut parts, body) = response.into_parts();
+    parts.headers.remove(header::CONTENT_LENGTH);
+    let page = complete(&dispatch::read_html(body).await?, visit)?;
+    Ok(Response::from_parts(parts, page.into()))
+}
+
+/// Adds the hidden fields that this middleware reads, and disables the links that the visitor may not follow.
+pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
+    let mut document = Document::parse(page)?;
+    let here = without_success(&visit.here);
+    let hidden =
+        |name, value: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", html::escape(value));
+
+    for form in PageForm::all(&document) {
+        let element = &document[form.element];
+        let has_input = form.controls.iter().any(|control| control.kind.is_visible());
+        if element.get("method").as_deref() != Some("post") || !has_input {
+            continue;
+        }
+
+        // They come first, because the fields of an upload are read only up to its file.
+        let mut fields = String::new();
+        if element.get("action").as_deref() != Some(&here) {
+            fields += &hidden(PAGE_FIELD, &here);
+        }
+        if element.has("data-edit") {
+            fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
+        }
+        document.prepend(form.element, fields);
+    }
+
+    // A link asks an anonymous visitor to sign in.
+    if visit.caller.via != Via::Anonymous {
+        disable_closed_links(&mut document, visit);
+    }
+    Ok(document.render())
+}
+
+fn disable_closed_links(document: &mut Document<'_>, visit: &Visit) {
+    let rows = crate::route_set().rows;
+    if rows.iter().all(|route| dispatch::check_access(&visit.caller, route).is_ok()) {
+        return;
+    }
+
+    for id in document.all("a") {
+        let link = &mut document[id];
+        let route = link.get("href").and_then(|url| dispatch::route_of("GET", &url));
+        if route.is_some_and(|route| dispatch::check_access(&visit.caller, route).is_err()) {
+            link.remove("href");
+            // Their text is only a call to follow them.
+            link.toggle("hidden", link.has_class("button") || link.has_class("onward"));
+        }
+    }
+}
+
+fn without_success(url: &str) -> String {
+    let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
+    let is_success = |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
+    let kept: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();
+    if kept.is_empty() { path.to_owned() } else { format!("{path}?{}", kept.join("&")) }
+}

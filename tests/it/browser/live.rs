@@ -1,0 +1,36 @@
+//! A live page is updated as a whole without disturbing its user, or says that it is out of date.
+
+use serde_json::json;
+
+use crate::support::browser::house::House;
+use crate::support::queues::{put, report, take};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_update_keeps_focus_selection_and_input_and_its_absence_is_shown() {
+    let mut house = House::empty().await;
+    let owner = house.node.owner();
+    house.bucket("q", "queue").await;
+    house.sign_in().await;
+
+    let browser = &house.browser;
+    house.go("/data/q?show=waiting").await;
+    browser.open_form("put").await;
+    browser.fill("#value", "half a thought").await;
+    browser.run("document.querySelector('#value').setSelectionRange(5, 6)", &[]).await;
+    put(&owner, "tries=50&backoff=1h", "1").await;
+    assert_eq!(report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await, 204);
+    browser.shows("jammed").await;
+    let input = "const it = document.activeElement; return [it.id, it.value, it.selectionStart, it.selectionEnd]";
+    assert_eq!(browser.run(input, &[]).await, json!(["value", "half a thought", 5, 6]));
+
+    browser.run("document.querySelector('[name=retry_now]').focus()", &[]).await;
+    put(&owner, "group=door", "2").await;
+    browser.shows("door").await;
+    assert_eq!(browser.run("return document.activeElement.name", &[]).await, "retry_now");
+    browser.click("[name=retry_now]").await;
+    browser.until("two ready jobs", "return document.getElementById('ready').textContent === '2'").await;
+
+    browser.until("a live page", "return document.documentElement.dataset.live === 'live'").await;
+    house.stop();
+    house.browser.shows("This page has not been updated since").await;
+}

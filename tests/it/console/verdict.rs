@@ -1,0 +1,64 @@
+//! What the overview says about a site, and where its findings lead.
+
+use rustix::process::{Signal, kill_process};
+use serde_json::json;
+
+use crate::support::api::{ask, get};
+use crate::support::cluster::{Cluster, kill};
+use crate::support::console::Browser;
+use crate::support::html_forms::links;
+use crate::support::metrics::metric;
+use crate::support::{Node, client, eventually, faults};
+
+#[tokio::test]
+async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
+    let cluster = Cluster::start(3).await;
+    let browser = Browser { client: client(&cluster.urls()[0], Some(cluster.token())), cookie: String::new() };
+    kill_process(faults::worker(&cluster).await, Signal::SEGV).unwrap();
+    eventually("the restart", async || {
+        let verdict = cluster.owner(0).get::<serde_json::Value>("/v1/verdict").await.ok()?;
+        verdict["text"].as_str()?.contains("has crashed").then_some(())
+    })
+    .await;
+
+    let overview = browser.page("/").await;
+    assert!(!overview.contains("All is well"), "{overview}");
+    assert_eq!(metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await, 1);
+
+    let report = links(&overview).into_iter().find(|link| link.starts_with("/crashes/")).unwrap();
+    let logs = links(&browser.page(&report).await).into_iter().find(|link| link.starts_with("/logs?")).unwrap();
+    eventually("the supervisor's line", async || browser.page(&logs).await.contains("SIGSEGV").then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_site_fails_when_the_only_machine_without_a_drain_goes_down() {
+    let cluster = Cluster::start(3).await;
+    let owner = cluster.owner(0);
+    for node in 1..=2 {
+        let drained = ask(&owner, "POST", &format!("members/{node}/drain"), json!({})).await;
+        assert_eq!(drained.status, 200, "{drained:?}");
+    }
+    assert_ne!(get(&owner, "verdict").await["state"], "failing");
+
+    kill(&cluster, 2).await;
+    let verdict = eventually("the verdict", async || {
+        Some(get(&owner, "verdict").await).filter(|verdict| verdict["state"] == "failing")
+    })
+    .await;
+    assert!(verdict["text"].as_str().unwrap().starts_with("Requests through a load balancer fail"), "{verdict}");
+}
+
+#[tokio::test]
+async fn the_timeline_finds_an_entry_below_the_newest_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    let browser = Browser::signed_in(&node, "ann", &["support"]).await;
+    for name in ["needle".to_owned()].into_iter().chain((0..230).map(|number| format!("hay-{number}"))) {
+        assert_eq!(ask(&owner, "PUT", &format!("buckets/{name}"), json!({})).await.status, 201);
+    }
+    eventually("the last entry", async || browser.page("/timeline").await.contains("hay-229").then_some(())).await;
+
+    assert!(!browser.page("/timeline").await.contains("needle"));
+    assert!(browser.page("/timeline?text=NEEDLE").await.contains("needle"));
+}
