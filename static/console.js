@@ -223,6 +223,33 @@
     }
   });
 
+  // A refusal comes without its form if the session has ended, the cluster lacks a majority, or the subject is gone.
+  // The page then shows what was entered, so that it can be copied.
+  const UNSENT = "ringfort-unsent";
+  const isKept = (field) => field.name && field.value && !("secret" in field.dataset) && !/PRIVATE KEY|SECRET-KEY/.test(field.value)
+    && (["checkbox", "radio"].includes(field.type) ? field.checked : !["hidden", "password", "file", "submit"].includes(field.type));
+  document.addEventListener("submit", ({ target: form, submitter }) => {
+    if ((submitter?.formMethod || form.getAttribute("method")) !== "post") return;
+    const fields = [...form.elements].filter(isKept).map((field) => [field.labels?.[0]?.innerText ?? field.name, field.value]);
+    try {
+      sessionStorage.setItem(UNSENT, JSON.stringify(fields));
+    } catch {
+      // The storage is full. The form is sent all the same.
+    }
+  });
+  const unsent = JSON.parse(sessionStorage.getItem(UNSENT) ?? "[]");
+  sessionStorage.removeItem(UNSENT);
+  const wasRefused = performance.getEntriesByType("navigation")[0]?.responseStatus >= 400;
+  if (unsent.length && wasRefused && !document.querySelector("form #refusal")) {
+    const panel = Object.assign(document.createElement("section"), { id: "unsent", className: "stack" });
+    make("h2", panel, "What you entered");
+    for (const [label, value] of unsent) {
+      make("h3", panel, label);
+      Object.assign(make("pre", panel, value), { className: "command", tabIndex: 0 });
+    }
+    $("refusal") ? $("refusal").after(panel) : $("main").append(panel);
+  }
+
   // The second half of a double click would repeat the action, or be refused as a change by somebody else.
   document.addEventListener("click", (event) => {
     if (event.detail > 1 && event.target.closest("button")?.form) event.preventDefault();

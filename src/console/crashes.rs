@@ -233,12 +233,16 @@ pub fn words(kind: &Kind) -> &'static str {
 mod tests {
     use askama::Template;
 
-    use super::{Live, SilentNode, View};
+    use super::{List, Page, Section, SilentNode, View};
     use ringfort_base::id::NodeId;
 
     #[test]
     fn while_a_machine_does_not_answer_the_page_does_not_say_that_nothing_has_crashed() {
-        let page = |unheard| Live { view: View { unheard, ..View::default() } }.render().unwrap();
+        let page = |unheard| {
+            List { page: Page::for_test(Section::Diagnostics), view: View { unheard, ..View::default() } }
+                .render()
+                .unwrap()
+        };
         assert!(page(Vec::new()).contains("nothing has crashed"));
         let html = page(vec![SilentNode { node: NodeId(3), reason: "there is no connection to it".to_owned() }]);
         assert!(!html.contains("nothing has crashed") && html.contains("when it starts again"), "{html}");

@@ -183,6 +183,7 @@ pub struct Page {
     /// Whether the whole page updates itself. Otherwise only its header does.
     pub is_live: bool,
     pub survives: Survives,
+    pub is_all_drained: bool,
     /// What is wrong, worst first.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs whose feature this cluster does not use.
@@ -207,8 +208,34 @@ impl Page {
             here: visit.here.clone(),
             is_live: false,
             survives: node.ring.survives(),
+            is_all_drained: node.cluster.is_all_drained(),
             alarms: if observes { node.alarms.list() } else { Vec::new() },
             unused: navigation::unused(node),
+        }
+    }
+
+    /// As the owner of a healthy cluster sees it.
+    #[cfg(test)]
+    pub(crate) fn for_test(section: Section) -> Self {
+        Self {
+            title: "Title".to_owned(),
+            section,
+            node: "n1".to_owned(),
+            user: "ann".to_owned(),
+            caller: Caller::local(),
+            observes: true,
+            theme: Theme::Auto,
+            here: "/".to_owned(),
+            is_live: true,
+            survives: Survives {
+                machines: 1,
+                reason: "because".to_owned(),
+                next: "do".to_owned(),
+                page: "/members".to_owned(),
+            },
+            is_all_drained: false,
+            alarms: Vec::new(),
+            unused: Vec::new(),
         }
     }
 
@@ -411,6 +438,11 @@ pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedReques
     let uses_pages = request.caller.as_ref().is_some_and(|caller| caller.scopes.iter().any(|it| it.is_for_pages()));
     if uses_pages && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
         return lock_down(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
+    }
+
+    let mut problem = problem;
+    if problem.status == StatusCode::UNAUTHORIZED && !request.headers.contains_key(header::AUTHORIZATION) {
+        problem.detail = "your session has ended; nothing was changed; sign in again".to_owned();
     }
 
     let visit = Visit {

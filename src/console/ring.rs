@@ -111,6 +111,7 @@ struct View {
     sentence: String,
     /// Whole, below, lost, of the buckets for which they stand worst.
     counts: HealthCounts,
+    are_all_up: bool,
     shares: Vec<(ShareView, Look)>,
     more_shares: usize,
     chosen: Option<Chosen>,
@@ -148,7 +149,8 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let drawing = draw::draw(&ring, &looks, &names, chosen_node);
     let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
     let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
-    let (kind, sentence) = sentence(&ring, counts, looks.values().all(|look| *look != Look::Down));
+    let are_all_up = looks.values().all(|look| *look != Look::Down);
+    let (kind, sentence) = sentence(&ring, counts, are_all_up);
     let down: Vec<&str> = ring
         .nodes
         .iter()
@@ -174,6 +176,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
         kind,
         sentence,
         counts,
+        are_all_up,
         shares,
         plans: node.ring.plans(),
         ring,

@@ -365,7 +365,11 @@ impl Bundles {
             pages.push(page.lines);
         }
         let lines: Vec<LineView> = pages.into_iter().rev().flatten().collect();
-        Ok(json!({ "lines": lines, "silent": Vec::from_iter(silent.into_values()), "more": more }))
+        let state = self.control.state();
+        let departed: Vec<_> = state.members.keys().filter(|node| state.is_gone(**node)).collect();
+        Ok(
+            json!({ "lines": lines, "silent": Vec::from_iter(silent.into_values()), "departed": departed, "more": more }),
+        )
     }
 
     fn keep(&self, bundle: &Arc<Bundle>) {

@@ -19,7 +19,6 @@ use ringfort_observe::outcomes::{SERVER, Series};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::drain_of;
 use ringfort_runtime::control::Control;
 
 #[cfg(test)]
@@ -125,16 +124,13 @@ impl Verdicts {
     /// For a caller that shows the snapshot and the alarms too.
     #[must_use]
     pub fn judge(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
-        let state = self.control.state();
-        let members_up: Vec<_> = self.cluster.live().into_iter().filter_map(|node| state.member(node)).collect();
-
         let evidence = Evidence {
             counts: snapshot.map(judge_counts),
             uncounted: snapshot.iter().flat_map(|it| &it.view.unanswered).map(|it| it.machine.as_str()).collect(),
             alarms,
             names: self.control.node_names(),
             crash: snapshot.and_then(|it| it.crash.as_ref()),
-            all_drained: !members_up.is_empty() && members_up.iter().all(|member| drain_of(member).is_some()),
+            all_drained: self.cluster.is_all_drained(),
         };
         Verdict { causes: snapshot.map(|it| it.view.changes.clone()).unwrap_or_default(), ..evidence.verdict() }
     }

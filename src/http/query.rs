@@ -66,7 +66,10 @@ impl Query {
     /// Fails with a 400 if the value is not a number within the type's range.
     pub fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
-            let bad = || bad_parameter(name, format!("`{}`, not a number in range", text.escape_default()));
+            let bad = || match text {
+                "" => bad_parameter(name, "empty, and must be a number"),
+                _ => bad_parameter(name, format!("`{}`, not a number in range", text.escape_default())),
+            };
             text.parse().map_err(|_invalid| bad())
         };
         self.text(name)?.map(parse).transpose()

@@ -461,9 +461,9 @@ mod tests {
         };
         assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain"), "a\nb");
         assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain&lines=crlf"), "a\r\nb");
-        assert!(action("value=%7B&content_type=application/json").unwrap_err().contains("line 1"));
+        assert!(action("value=%7B&content_type=application/json").unwrap_err().detail.contains("line 1"));
         assert!(action("value=1&content_type=a%0Ab").is_err());
-        assert!(action("value=1&ttl=5").unwrap_err().contains("unit"));
+        assert!(action("value=1&ttl=5").unwrap_err().detail.contains("unit"));
         assert_eq!(action("value=1&ttl=5s").unwrap().1, Some(5000));
         let stored_as = |form: &str| match action(form).unwrap().0 {
             Action::Put { content_type, .. } => content_type,

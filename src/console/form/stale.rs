@@ -25,14 +25,14 @@ pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
 
 /// Fails if the page has changed in a field that the submission would set to something else.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    let conflicts = names(form).into_iter().filter(|name| {
+    let mut conflicts = names(form).into_iter().filter(|name| {
         let current = digest(name, form.values(document, name));
         !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
     });
-    let Some(name) = conflicts.into_iter().next() else { return Ok(()) };
+    let Some(name) = conflicts.next() else { return Ok(()) };
 
     let is_visible = form.controls.iter().any(|control| control.name == name && control.kind.is_visible());
-    let detail = if !is_visible {
+    let mut detail = if !is_visible {
         "somebody changed this after you opened the form; nothing was saved; save again to replace their change".into()
     } else if is_untouched(submitted, name) {
         "somebody changed this field after you opened the form; nothing was saved; the form now has their change and \
@@ -46,6 +46,9 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
              replace their change"
         )
     };
+    for other in conflicts.filter(|other| !is_untouched(submitted, other)) {
+        detail += &format!("; they also set `{other}` to `{}`", form.values(document, other).join(", "));
+    }
     Err(Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail).in_field(name))
 }
 

@@ -9,15 +9,13 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::{Choice, Members, Row, row, view_of};
-use crate::page::{Page, Section, Theme};
+use crate::page::{Page, Section};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_cluster::members::{DrainView, FiguresView, MemberView};
-use ringfort_cluster::survival::Survives;
 use ringfort_http::query::Query;
 use ringfort_proto::control::members::MemberState;
-use ringfort_runtime::caller::Caller;
 
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
@@ -77,27 +75,9 @@ fn choice(address: &str) -> Choice {
 }
 
 fn page(rows: Vec<Row>, choice: Choice) -> String {
-    let survives =
-        Survives { machines: 1, reason: "because".to_owned(), next: "do".to_owned(), page: "/members".to_owned() };
-    let page = Page {
-        unused: Vec::new(),
-        title: "Members".to_owned(),
-        section: Section::Machines,
-        node: "n1".to_owned(),
-        user: "ann".to_owned(),
-        caller: Caller::local(),
-        observes: true,
-        theme: Theme::Auto,
-        here: "/members".to_owned(),
-        live: choice.live(),
-        survives,
-        alarms: Vec::new(),
-    };
+    let page = Page::for_test(Section::Machines);
     let view = view_of(rows, &choice);
-    let invite = None;
-    let lifetime = String::new();
-    let wrong = String::new();
-    Members { page, view, choice, may_invite: true, invite, lifetime, count: 1, wrong, done: "" }.render().unwrap()
+    Members { page, view, choice, may_invite: true, invite: None, count: 1, done: "" }.render().unwrap()
 }
 
 /// The addresses that a page links to as another one of the list.

@@ -118,6 +118,8 @@ fn describe_trouble(trouble: &Trouble) -> String {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         Kind::NoSuchName => "DNS does not know its name",
+        // The peer's own words would suggest a stranger.
+        Kind::NotAdmitted => return " Ringfort runs there, but has not admitted this machine yet.".to_owned(),
         Kind::Other => "The last try to connect failed",
     };
     format!(" {observation} (\"{trouble}\").")
@@ -144,6 +146,9 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
             "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is \
              not mounted. Do not remove {name}."
         ),
+        Some(Kind::NotAdmitted) => {
+            format!("Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory.")
+        }
         Some(Kind::Here) => "Look at this machine first: at its addresses, and at who uses its ports.".to_owned(),
         Some(Kind::NoSuchName) => "Look at DNS, or give the machines IP addresses instead of host names.".to_owned(),
     }
@@ -153,6 +158,12 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
 mod tests {
     use super::describe_trouble;
     use ringfort_net::peer::trouble::{Kind, Trouble};
+
+    #[test]
+    fn the_refusal_of_a_machine_that_starts_is_not_quoted() {
+        let trouble = Trouble { kind: Kind::NotAdmitted, text: "it refuses: this key is not known here".to_owned() };
+        assert_eq!(describe_trouble(&trouble), " Ringfort runs there, but has not admitted this machine yet.");
+    }
 
     #[test]
     fn what_the_last_try_said_is_told_with_its_meaning() {

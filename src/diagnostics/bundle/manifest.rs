@@ -71,7 +71,8 @@ fn cut(document: &Value) -> Option<String> {
     let silent = silent.map(|one| format!("machine {}: {}", text(one, "/node"), text(one, "/reason")));
     let gone = items(document, "/machines").iter().filter(|machine| machine.get("why").is_some());
     let gone = gone.map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
-    joined(&older(document).into_iter().chain(unanswered).chain(silent).chain(gone).collect::<Vec<_>>())
+    let departed = items(document, "/departed").iter().map(|node| format!("machine {node}: it has left the cluster"));
+    joined(&older(document).into_iter().chain(unanswered).chain(silent).chain(gone).chain(departed).collect::<Vec<_>>())
 }
 
 fn older(document: &Value) -> Option<String> {

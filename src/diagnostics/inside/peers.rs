@@ -66,7 +66,9 @@ impl Introspection {
                 Kind::NobodyThere => Connect::Unreachable,
                 Kind::NoAnswer if member.addresses.iter().any(calls) => Connect::OneWay,
                 Kind::NoAnswer => Connect::Timeout,
-                Kind::Stranger | Kind::Untrusted | Kind::Here | Kind::NoSuchName | Kind::Other => Connect::Other,
+                Kind::Stranger | Kind::Untrusted | Kind::NotAdmitted | Kind::Here | Kind::NoSuchName | Kind::Other => {
+                    Connect::Other
+                }
             });
             PeerView {
                 node: member.id.0,

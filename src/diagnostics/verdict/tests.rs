@@ -9,7 +9,7 @@ fn healthy<'e>() -> Evidence<'e> {
 }
 
 fn alarm_on_n3(code: Code) -> Vec<Alarm> {
-    fold(vec![Alarm::new(Finding::new(code, Subject::Node(NodeId(3)), "Cause.", "Remedy."), 0)])
+    fold(vec![Alarm::new(Finding::new(code, Subject::Node(NodeId(3)), "Cause.".to_owned(), "Remedy."), 0)])
 }
 
 #[track_caller]

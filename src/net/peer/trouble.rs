@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use crate::peer::dial::DialError;
 use crate::tls;
+use crate::wire::hello::Reason;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -17,6 +18,8 @@ pub enum Kind {
     Stranger,
     /// It names this cluster, but its key or its authority is not trusted.
     Untrusted,
+    /// Ringfort runs there, but does not know this machine, as in the first moment of its start.
+    NotAdmitted,
     /// This machine cannot open more connections.
     Here,
     NoSuchName,
@@ -52,6 +55,7 @@ impl From<&DialError> for Trouble {
             DialError::OtherNode { .. } => Kind::Stranger,
             DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
             DialError::Resolve(_) => Kind::NoSuchName,
+            DialError::Refused(refusal) if refusal.reason == Reason::NotAdmitted => Kind::NotAdmitted,
             DialError::NoAddress
             | DialError::Refused(_)
             | DialError::Ended(_)

@@ -65,6 +65,14 @@ impl Cluster {
         self.peer_status().iter().filter_map(there).chain([self.who.node]).collect()
     }
 
+    /// Whether every member that is up is drained, so that a load balancer has no target.
+    #[must_use]
+    pub fn is_all_drained(&self) -> bool {
+        let state = self.control.state();
+        let members: Vec<_> = self.live().into_iter().filter_map(|node| state.member(node)).collect();
+        !members.is_empty() && members.iter().all(|member| drain_of(member).is_some())
+    }
+
     /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
     #[must_use]
     pub fn reached(&self) -> BTreeSet<NodeId> {

@@ -58,3 +58,23 @@ async fn a_new_bucket_is_the_one_in_the_form_and_not_the_one_that_was_explained(
     assert_eq!((&bucket["kind"], &bucket["ttl"]), (&json!("siblings"), &json!(null)), "{bucket}");
     assert_eq!(ask(&owner, "GET", "buckets/first", json!(null)).await.status, 404);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn input_outlasts_the_end_of_its_session_and_a_password_does_not() {
+    let house = House::empty().await;
+    let browser = &house.browser;
+    house.sign_in().await;
+
+    house.go("/settings/users").await;
+    browser.click("details.action > summary").await;
+    for (field, text) in [("name", "night shift"), ("password", "tall ships at dusk"), ("again", "tall ships at dusk")]
+    {
+        browser.fill(&format!("[name={field}]"), text).await;
+    }
+    browser.cdp("Network.clearBrowserCookies", json!({})).await;
+    browser.click("details.action button.primary").await;
+
+    browser.shows("Your session has ended").await;
+    browser.shows("night shift").await;
+    assert!(!browser.text().await.contains("tall ships"));
+}

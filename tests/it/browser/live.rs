@@ -34,3 +34,24 @@ async fn an_update_keeps_focus_selection_and_input_and_its_absence_is_shown() {
     house.stop();
     house.browser.shows("This page has not been updated since").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_laptop_has_room_for_the_header_with_an_alarm_and_for_lines_of_the_log() {
+    let house = House::empty().await;
+    let browser = &house.browser;
+    let owner = house.node.owner();
+    house.bucket("q", "queue").await;
+    put(&owner, "tries=1", "1").await;
+    assert_eq!(report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await, 204);
+    house.sign_in().await;
+
+    browser.size(1280, 800).await;
+    house.go("/logs?since=1h").await;
+    browser.shows("1 alarm").await;
+    let top = async |css: &str| {
+        let script = "return document.querySelector(arguments[0]).getBoundingClientRect().top";
+        browser.run(script, &[css.into()]).await.as_f64().unwrap()
+    };
+    assert!(top("#frame .alarm").await < 30.0, "the header has wrapped");
+    assert!(top("td[data-label=When]").await < 720.0, "no line is on the first screen");
+}

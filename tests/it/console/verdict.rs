@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, kill};
 use crate::support::console::Browser;
 use crate::support::html_forms::links;
 use crate::support::metrics::metric;
-use crate::support::{Node, client, eventually, faults};
+use crate::support::{Node, call, client, eventually, faults};
 
 #[tokio::test]
 async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
@@ -24,6 +24,11 @@ async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
     let overview = browser.page("/").await;
     assert!(!overview.contains("All is well"), "{overview}");
     assert_eq!(metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await, 1);
+
+    eventually("the time of the crash", async || {
+        get(&cluster.owner(0), "timeline").await.to_string().contains("` failed at 20").then_some(())
+    })
+    .await;
 
     let report = links(&overview).into_iter().find(|link| link.starts_with("/crashes/")).unwrap();
     let logs = links(&browser.page(&report).await).into_iter().find(|link| link.starts_with("/logs?")).unwrap();
@@ -46,6 +51,7 @@ async fn a_site_fails_when_the_only_machine_without_a_drain_goes_down() {
     })
     .await;
     assert!(verdict["text"].as_str().unwrap().starts_with("Requests through a load balancer fail"), "{verdict}");
+    assert!(call(&owner, "GET", "/members", &[], "").await.text().contains("All drained"));
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Candidate, Change, Present, VOTER_LOST_MS, is_majority, may_remove, next_change};
+use crate::control::State;
 use ringfort_base::id::NodeId;
 
 fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
