@@ -141,10 +141,12 @@ mod cluster {
 mod console {
     mod cluster;
     mod data;
+    mod form_contract;
     mod forms;
     mod logs;
     mod manual;
     mod pages;
+    mod scopes;
     mod tables;
     mod unchanged;
     mod verdict;

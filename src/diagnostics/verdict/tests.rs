@@ -1,3 +1,5 @@
+//! The first sentence and the state of the verdict, for each kind of evidence.
+
 use super::{Evidence, Judgement, State};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
@@ -33,7 +35,7 @@ fn the_first_sentence_says_whether_requests_succeed() {
         Judgement { remark: Some("Traffic has changed."), ..Judgement::new(State::Notice, "Requests succeed.") };
     let alarms = alarm_on_n3(Code::SlowDisk);
     let evidence = Evidence { counts: Some(changed), alarms: &alarms, ..healthy() };
-    assert_begins(&evidence, State::Degraded, "Requests succeed. n3 has a slow disk. Traffic has changed.");
+    assert_eq!(evidence.verdict().text, "Requests succeed. n3 has a slow disk.", "an alarm replaces the remark");
 
     let alarms = alarm_on_n3(Code::NoQuorum);
     assert_begins(&Evidence { alarms: &alarms, ..healthy() }, State::Failing, "Requests fail,");

@@ -118,6 +118,8 @@ fn each_part_of_a_search_decides() {
         text("replayed\"\u{1b}["),
         text("12"),
         text("start"),
+        text("JOURNAL "),
+        text("groups=12"),
         text(""),
         regex("^journal .replayed"),
         regex("jour.al"),
@@ -134,8 +136,8 @@ fn each_part_of_a_search_decides() {
         assert!(fits(found.clone(), &one), "{found:?}");
     }
     for other in [
-        text("Journal"),
-        text("groups"),
+        text("journals"),
+        text("groups=13"),
         regex("^replayed"),
         regex("13"),
         target("ringfort::st"),

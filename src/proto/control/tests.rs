@@ -3,6 +3,7 @@
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, Chain, Outcome, Via};
 use crate::access::scope::Scope;
 use crate::control::access::USER_SESSIONS_MAX;
+use crate::control::format::Level;
 use crate::control::{Applied, ClusterIdentity, Command, Refused, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
@@ -103,11 +104,16 @@ fn many_terminals_can_share_a_user_of_the_app() {
     state.apply(put("depot", user(&[Scope::App], "x"))).unwrap();
     state.apply(put("ann", user(&[Scope::App, Scope::Operate], "x"))).unwrap();
 
+    let mut older = state.clone();
+    state.sections.format = Level::FOUR.format();
+
     for key in 1..=100 {
+        older.apply(session("depot", key, u64::from(key))).unwrap();
         state.apply(session("depot", key, u64::from(key))).unwrap();
         state.apply(session("ann", key + 100, u64::from(key))).unwrap();
     }
     assert_eq!(state.sessions.len(), 100 + USER_SESSIONS_MAX);
+    assert_eq!(older.sessions.len(), USER_SESSIONS_MAX, "a node of 0.5.0 would keep no more");
 }
 
 #[test]

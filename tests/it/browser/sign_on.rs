@@ -1,9 +1,7 @@
 //! Single sign-on in a browser, against `oidc-provider` from npm. `provider/provider.js` describes the plans that it takes.
 
-use std::io::{BufRead, BufReader, Lines, Read, Write};
-use std::process::{Child, ChildStdout, Command, Stdio};
-
 use serde_json::{Value, json};
+use std::io::Read;
 
 use crate::support::apps::{Vendor, apply};
 use crate::support::browser::driver::Browser;
@@ -13,38 +11,14 @@ use crate::support::bundle::unpacked;
 use crate::support::cli::run;
 use crate::support::manual::run_manual;
 use crate::support::members::{cluster, get};
+use crate::support::provider::{Provider, SECRET};
 use crate::support::settings::set;
 use crate::support::{self, Node, call, client};
 
 const MANUAL: &str = include_str!("../../../docs/operation/single-sign-on.md");
-/// Its end must be escaped on the way to the provider (RFC 6749, 2.3.1).
-const SECRET: &str = "s3cret-of-the-client+/:%~";
 const WANTED: &str = "/logs?level=info&text=two%20words";
 
-struct Provider {
-    process: Child,
-    said: Lines<BufReader<ChildStdout>>,
-    issuer: String,
-}
-
 impl Provider {
-    fn spawn(consoles: &[String]) -> Self {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/browser/provider");
-        let install = ["package.json", "-c", "[ -d node_modules ] || npm ci --silent"];
-        assert!(Command::new("flock").args(install).current_dir(dir).status().unwrap().success());
-        let mut command = Command::new("node");
-        command.args(["provider.js", SECRET]).args(consoles.iter().map(|url| format!("{url}/sign-in/oidc/callback")));
-        let mut process = command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut said = BufReader::new(process.stdout.take().unwrap()).lines();
-        let issuer = said.next().unwrap().unwrap();
-        Self { process, said, issuer }
-    }
-
-    fn prepare(&mut self, plan: &Value) {
-        writeln!(self.process.stdin.as_ref().unwrap(), "{plan}").unwrap();
-        assert_eq!(self.said.next().unwrap().unwrap(), "ready");
-    }
-
     /// Signs in with a browser that has no cookies. Returns the user's name, or the text of the refusal.
     async fn sign_on(&mut self, browser: &Browser, url: &str, plan: &Value) -> Result<String, String> {
         const OUTCOME: &str = "return document.readyState === 'complete' && document.querySelector(
@@ -56,13 +30,6 @@ impl Provider {
         let is_inside = browser.here().await == WANTED;
         assert_eq!(opens(url, &cookies(browser).await, "/members").await, is_inside, "{plan}: {outcome}");
         if is_inside { Ok(outcome) } else { Err(outcome) }
-    }
-}
-
-impl Drop for Provider {
-    fn drop(&mut self) {
-        let _gone = self.process.kill();
-        let _reaped = self.process.wait();
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::fixture::{ADMIN, Fixture};
-use super::kinds::{FORMS, Kind, classify};
-use super::{button, crawl, route_of};
 use crate::support::Reply;
+use crate::support::crawl::{button, crawl, route_of};
 use crate::support::data_pages::between;
+use crate::support::form_fixture::{ADMIN, Fixture};
+use crate::support::form_kinds::{FORMS, Kind, classify};
 use crate::support::html_forms::{Submission, submissions};
 
 const SECRET: &str = "a secret that never comes back";

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringfort::console::settings::users::FOR_PEOPLE;
 
-use super::fixture::Fixture;
-use super::route_of;
 use crate::support::console::Browser;
+use crate::support::crawl::route_of;
+use crate::support::form_fixture::Fixture;
 use crate::support::html_forms::{links, submissions};
 use crate::support::queues;
 
