@@ -20,16 +20,7 @@ import { type WatchEvent, type WatchOptions, follow, followApp } from "./watch.j
 
 export { Refused, TokenError, Unavailable, UnknownOutcome } from "./errors.js";
 export type { Handler, Job } from "./jobs.js";
-export type {
-  Counts,
-  DeadJob,
-  JobOptions,
-  PutResult,
-  Queue,
-  TakeOptions,
-  WaitingJob,
-  WorkOptions,
-} from "./queues.js";
+export type { Counts, DeadJob, JobOptions, PutResult, Queue, TakeOptions, WaitingJob, WorkOptions } from "./queues.js";
 export type {
   AppOptions,
   AppResponse,

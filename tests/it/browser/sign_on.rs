@@ -1,7 +1,8 @@
 //! Single sign-on in a browser, against `oidc-provider` from npm. `provider/provider.js` describes the plans that it takes.
 
-use serde_json::{Value, json};
 use std::io::Read;
+
+use serde_json::{Value, json};
 
 use crate::support::apps::{Vendor, apply};
 use crate::support::browser::driver::Browser;

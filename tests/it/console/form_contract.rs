@@ -11,6 +11,9 @@ use crate::support::html_forms::{Submission, submissions};
 
 const SECRET: &str = "a secret that never comes back";
 
+/// A name and a value.
+type Field = (&'static str, &'static str);
+
 /// A form, and the page that has it.
 struct Found {
     url: String,
@@ -159,7 +162,7 @@ async fn a_reload_after_a_success_changes_nothing() {
 }
 
 /// For each kind of edit: its page and button, a field with somebody else's value, and one with the user's.
-const EDITS: &[(&str, &str, [(&str, &str); 2])] = &[
+const EDITS: &[(&str, &str, [Field; 2])] = &[
     ("/application", "Save", [("header", "X-Theirs"), ("header", "X-Mine")]),
     ("/data/odd/about", "Save", [("ttl", "3d"), ("r", "2")]),
     ("/data/visitors/fields?k=ann", "Save", [("value", "theirs"), ("value", "mine")]),

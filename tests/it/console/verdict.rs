@@ -4,6 +4,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
 use crate::support::api::{ask, get};
+use crate::support::apps::reports;
 use crate::support::cluster::{Cluster, kill};
 use crate::support::console::Browser;
 use crate::support::html_forms::links;
@@ -25,14 +26,25 @@ async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
     assert!(!overview.contains("All is well"), "{overview}");
     assert_eq!(metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await, 1);
 
-    eventually("the time of the crash", async || {
-        get(&cluster.owner(0), "timeline").await.to_string().contains("` failed at 20").then_some(())
-    })
-    .await;
-
     let report = links(&overview).into_iter().find(|link| link.starts_with("/crashes/")).unwrap();
     let logs = links(&browser.page(&report).await).into_iter().find(|link| link.starts_with("/logs?")).unwrap();
     eventually("the supervisor's line", async || browser.page(&logs).await.contains("SIGSEGV").then_some(())).await;
+}
+
+#[tokio::test]
+async fn the_timeline_gives_a_kill_the_time_of_its_report() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    let mut node = Node::start(&data).await;
+    let has_entry =
+        async |node: &Node, text: &str| get(&node.owner(), "timeline").await.to_string().contains(text).then_some(());
+    eventually("the start", async || has_entry(&node, "started").await).await;
+    node.kill();
+
+    let node = Node::start(&data).await;
+    let report = reports(&node.owner(), 1).await.remove(0);
+    let entry = format!("failed at {}", report["at"].as_str().unwrap());
+    eventually(&entry, async || has_entry(&node, &entry).await).await;
 }
 
 #[tokio::test]
