@@ -89,7 +89,7 @@ struct Judgement {
     /// One sentence on whether requests succeed.
     requests: String,
     has_failures: bool,
-    /// A sentence on what else is wrong or has changed. Alarms take its place.
+    /// A sentence on what else is wrong or has changed.
     remark: Option<&'static str>,
 }
 
@@ -152,7 +152,9 @@ impl Evidence<'_> {
             state = state.max(if is_critical { State::Failing } else { State::Degraded });
             sentences.push(format!("{summary}."));
         }
-        sentences.extend(remark.filter(|_| self.alarms.is_empty()).map(str::to_owned));
+        // Beside an alarm, a mere change of traffic would only distract.
+        let is_failure = self.counts.as_ref().is_some_and(|counts| counts.state > State::Notice);
+        sentences.extend(remark.filter(|_| is_failure || self.alarms.is_empty()).map(str::to_owned));
         if let Some(crash) = self.crash {
             state = state.max(State::Notice);
             sentences.push(format!("{} has crashed within the last day.", crash.name));
