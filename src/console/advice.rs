@@ -66,7 +66,7 @@ pub fn sentence(message: &str) -> String {
     for (position, part) in message.splitn(paired + 1, '`').enumerate() {
         if position % 2 == 0 {
             text += part;
-        } else if let Some(place) = field_in_words(part).or_else(|| page_in_words(part)) {
+        } else if let Some(place) = describe_field(part).or_else(|| describe_page(part)) {
             if let Some((old, new)) = VERBS.iter().find(|(old, _)| text.ends_with(old)) {
                 text.replace_range(text.len() - old.len().., new);
             }
@@ -87,7 +87,7 @@ fn field_of_flag(code: &str) -> Option<(&'static str, &'static str, &'static str
     FIELDS.into_iter().find(|(flag, ..)| code == *flag || code.split(' ').next() == Some(flag))
 }
 
-fn field_in_words(code: &str) -> Option<String> {
+fn describe_field(code: &str) -> Option<String> {
     let (flag, _, label) = field_of_flag(code)?;
     Some(match code.strip_prefix(flag)?.trim().trim_matches('\'') {
         "" => format!("“{label}”"),
@@ -95,7 +95,7 @@ fn field_in_words(code: &str) -> Option<String> {
     })
 }
 
-fn page_in_words(code: &str) -> Option<String> {
+fn describe_page(code: &str) -> Option<String> {
     // No page finds a machine at a new address.
     let command = code.strip_prefix("ringfort ").filter(|command| !command.starts_with("members find"))?;
     let begins_with = |words: &&str| command.strip_prefix(words).is_some_and(|it| it.is_empty() || it.starts_with(' '));
