@@ -39,6 +39,8 @@ async fn the_timeline_gives_a_kill_the_time_of_its_report() {
     let has_entry =
         async |node: &Node, text: &str| get(&node.owner(), "timeline").await.to_string().contains(text).then_some(());
     eventually("the start", async || has_entry(&node, "started").await).await;
+    // The next start finds the kill by this file, which the supervisor writes at its first tick.
+    eventually("the run marker", async || data.join("blackbox/running.json").exists().then_some(())).await;
     node.kill();
 
     let node = Node::start(&data).await;
