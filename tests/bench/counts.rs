@@ -73,7 +73,7 @@ fn add(dump: &str, [allocations, copied_bytes, atomics, polls, system_calls]: &m
             if ALLOCATES.contains(&callee) {
                 *allocations += calls;
             } else if callee.starts_with("tokio::runtime::task::raw::poll")
-                || callee.starts_with("async_task::raw::RawTask") && callee.contains(">::run")
+                || callee.contains("async_task::raw::RawTask") && callee.ends_with(">::run")
             {
                 *polls += calls;
             }
