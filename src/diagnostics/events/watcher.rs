@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::watch;
-
 use crate::alarms::Alarms;
 use crate::timeline::Timeline;
 use ringfort_base::flight;
@@ -30,7 +28,7 @@ use ringfort_proto::control::difference::private;
 use ringfort_proto::control::members::Member;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::{PeerStatuses, drain_of};
+use ringfort_runtime::cluster::status::drain_of;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::stopping::Stopping;
 
@@ -99,7 +97,7 @@ impl EventWatcher {
                     return self.timeline.record_events(events);
                 }
                 Ok(()) = control_changes.changed() => {}
-                true = status_change(&mut peer_status_changes, &before) => {}
+                Ok(()) = peer_status_changes.changed() => {}
                 _late = tick.tick() => {}
             }
 
@@ -187,17 +185,6 @@ impl EventWatcher {
             at_ms: WallTime::now().as_millis(),
         }
     }
-}
-
-/// Waits until a member's status differs from `known`. Peers report new figures several times a second under load, and a
-/// snapshot is too costly to take for each report. Returns `false` if no more reports can come.
-async fn status_change(reports: &mut watch::Receiver<Arc<PeerStatuses>>, known: &ClusterSnapshot) -> bool {
-    let differs = |reports: &Arc<PeerStatuses>| {
-        reports.iter().any(|(node, peer)| {
-            known.members.get(node).is_some_and(|was| (was.status, was.reason) != (peer.status, peer.reason.in_words()))
-        })
-    };
-    reports.wait_for(differs).await.is_ok()
 }
 
 fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {

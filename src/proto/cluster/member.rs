@@ -65,6 +65,9 @@ const PASSED_ON: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_EVERY: Duration = Duration::from_millis(200);
+/// A reading of the wall clock that differs by more from the previous one plus the elapsed time is a step. Both clocks
+/// are rounded to milliseconds.
+const CLOCK_ROUNDING_MS: u64 = 2;
 /// How often a peer is asked for its whole member list.
 const ASK_EVERY: Duration = Duration::from_secs(30);
 
@@ -128,6 +131,8 @@ pub struct Membership {
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
     record: Record,
+    /// The steady time at which the wall clock in `record` was right.
+    clock_read_ms: u64,
     effects: VecDeque<Effect>,
     score: u8,
     /// When the score next improves by a point.
@@ -155,6 +160,7 @@ impl Membership {
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
             record: Record { start, seq: 1, goodbye: None, news: News::default() },
+            clock_read_ms: now_ms,
             effects: VecDeque::new(),
             score: 0,
             recovers_ms: now_ms,
@@ -302,18 +308,30 @@ impl Membership {
     /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
     /// messages.
     pub fn tell(&mut self, news: News, now_ms: u64) {
+        self.advance_clock(now_ms);
         if self.record.news == news {
             return;
         }
-        // Peers take a clock report for the time of its arrival.
+
         let old = &self.record.news;
-        let urgent = (old.serving, &old.release, old.wall_ms) != (news.serving, &news.release, news.wall_ms);
+        let has_clock_stepped = old.wall_ms.abs_diff(news.wall_ms) > CLOCK_ROUNDING_MS;
+        let is_urgent = has_clock_stepped || (old.serving, &old.release) != (news.serving, &news.release);
         self.record.news = news;
         self.record.seq += 1;
-        if urgent {
-            self.tell_all();
+
+        if is_urgent {
+            self.tell_all(now_ms);
         }
         self.end_turn(now_ms);
+    }
+
+    /// Moves the reported wall clock to the present, because peers take it for the time of the message's arrival.
+    fn advance_clock(&mut self, now_ms: u64) {
+        let wall_ms = &mut self.record.news.wall_ms;
+        if *wall_ms > 0 {
+            *wall_ms = wall_ms.saturating_add(now_ms.saturating_sub(self.clock_read_ms));
+        }
+        self.clock_read_ms = self.clock_read_ms.max(now_ms);
     }
 
     /// Starts an orderly exit. The goodbyes appear as effects, and the protocol ignores all further packets.
@@ -333,7 +351,7 @@ impl Membership {
     fn say_goodbye(&mut self, now_ms: u64) {
         if self.goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
             self.goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
-            self.tell_all();
+            self.tell_all(now_ms);
         }
     }
 
@@ -442,12 +460,12 @@ impl Membership {
     }
 
     /// Sends this node's report to every member.
-    fn tell_all(&mut self) {
+    fn tell_all(&mut self, now_ms: u64) {
         let everyone: Vec<NodeId> = self.peers.keys().copied().collect();
-        everyone.into_iter().for_each(|to| self.send(to, &[]));
+        everyone.into_iter().for_each(|to| self.send(to, &[], now_ms));
     }
 
-    fn send(&mut self, to: NodeId, packet: &[u8]) {
+    fn send(&mut self, to: NodeId, packet: &[u8], now_ms: u64) {
         // `foca` may still know a node that is no longer a member.
         if !self.peers.contains_key(&to) {
             return;
@@ -455,6 +473,8 @@ impl Membership {
         if self.effects.len() >= MEMBER_MESSAGES_WAITING_MAX {
             self.effects.pop_front();
         }
+
+        self.advance_clock(now_ms);
         let bytes = message::encode(self.setup.cluster, &self.record, packet);
         self.effects.push_back(Effect::Send { to, bytes });
     }
@@ -472,7 +492,7 @@ impl Membership {
         }
         self.take_timers(now_ms);
         for (to, packet) in std::mem::take(&mut self.out.packets) {
-            self.send(to, &packet);
+            self.send(to, &packet, now_ms);
         }
         self.look(now_ms);
     }

@@ -65,12 +65,19 @@ impl Cluster {
         self.peer_status().iter().filter_map(there).chain([self.who.node]).collect()
     }
 
+    /// The members that are up and not drained.
+    #[must_use]
+    pub fn undrained(&self) -> BTreeSet<NodeId> {
+        let state = self.control.state();
+        let mut nodes = self.live();
+        nodes.retain(|node| state.member(*node).is_some_and(|member| drain_of(member).is_none()));
+        nodes
+    }
+
     /// Whether every member that is up is drained, so that a load balancer has no target.
     #[must_use]
     pub fn is_all_drained(&self) -> bool {
-        let state = self.control.state();
-        let members: Vec<_> = self.live().into_iter().filter_map(|node| state.member(node)).collect();
-        !members.is_empty() && members.iter().all(|member| drain_of(member).is_some())
+        self.control.state().member(self.who.node).is_some() && self.undrained().is_empty()
     }
 
     /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
@@ -109,6 +116,7 @@ impl Cluster {
         met
     }
 
+    /// Wakes when a peer's status changes, or whether it serves.
     #[must_use]
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
@@ -160,14 +168,19 @@ impl Cluster {
         report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Wakes the subscribers of [`Self::peer_status_changes`] if anything changed.
+    /// Stores the peers' reports. Subscribers wake only for a change of status, because figures change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
+        let status = |(node, peer): (&NodeId, &PeerState)| {
+            (*node, peer.status, peer.reason, peer.news.as_ref().map(|news| news.serving))
+        };
         self.peer_status.send_if_modified(|shown| {
-            let changed = **shown != peer_status;
-            if changed {
-                *shown = Arc::new(peer_status);
+            if **shown == peer_status {
+                return false;
             }
-            changed
+
+            let is_changed = shown.iter().map(status).ne(peer_status.iter().map(status));
+            *shown = Arc::new(peer_status);
+            is_changed
         });
     }
 }

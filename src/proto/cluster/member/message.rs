@@ -53,7 +53,7 @@ pub struct News {
     pub durable_positions: Option<DurablePositions>,
     /// `None` before the first scan.
     pub digests: Option<Digests>,
-    /// Its wall clock when this last changed, in milliseconds; 0 before the first reading.
+    /// Its wall clock when it sent the message, in milliseconds; 0 before the first reading.
     pub wall_ms: u64,
     /// The alarms that the node raises about itself.
     pub alarms: CodeSet,
