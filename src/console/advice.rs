@@ -1,7 +1,9 @@
 //! Rewrites a message for a reader who has only a browser: a flag becomes the field of the form, and a command gets the
 //! page that does the same. The command stays beside it, because it names the action on that page.
 
+use crate::form::{self, stale};
 use crate::show;
+use ringfort_http::problem::{METHOD_FAILED, Problem};
 
 /// Each flag with the name and the label of its field.
 const FIELDS: [(&str, &str, &str); 19] = [
@@ -58,6 +60,13 @@ const VERBS: [(&str, &str); 6] = [
     ("give ", "use "),
     ("until ", "until you use "),
 ];
+
+/// A refusal as a sentence for the console.
+pub fn of_problem(problem: &Problem) -> String {
+    // These quote what users or their code have written, and advise nothing.
+    let is_quotation = [stale::CONFLICT, form::TAKEN, METHOD_FAILED].contains(&problem.code);
+    if is_quotation { show::sentence(&problem.detail) } else { sentence(&problem.detail) }
+}
 
 /// A message as a sentence for the console.
 pub fn sentence(message: &str) -> String {

@@ -123,7 +123,15 @@ impl Editor {
     async fn save(&self, node: &Node, visit: &Visit, terms: Terms) -> Result<(u64, bool), Problem> {
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
         let content = content.map_err(|error| Problem::from(error).in_field("text"))?;
-        Ok(node.documents.put(&visit.caller, &self.name, Some(content), terms).await?)
+
+        let saved = node.documents.put(&visit.caller, &self.name, Some(content), terms).await;
+        saved.map_err(Problem::from).map_err(|problem| match problem.status {
+            StatusCode::PRECONDITION_FAILED => {
+                let detail = format!("{}; nothing was saved; save again to replace that change", problem.detail);
+                Problem { detail, ..problem }.in_field("text")
+            }
+            _ => problem,
+        })
     }
 }
 
@@ -326,7 +334,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {others}"
             );
-            return Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).into());
+            return Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).in_field("text").into());
         }
     }
 
@@ -347,7 +355,7 @@ async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
     let rule = RuleForm::of(form);
     let current = node.documents.current_table().await?;
     let (version, table) = current.map(|(version, table)| (version, Table::clone(&table))).unwrap_or_default();
-    let text = if form.text("rule") == "remove" { rule.remove_from(table) } else { rule.put_into(table) }?;
+    let text = if form.text("rule") == "remove" { rule.remove_from(table)? } else { rule.put_into(table)? };
 
     let editor = Editor { name: routes::NAME.to_owned(), text, ..Editor::default() };
     let saved = editor.save(node, visit, Terms { from_ms: None, based_on: Some(version) }).await?;

@@ -28,7 +28,7 @@ pub(crate) mod stale;
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// The code of [`name_is_taken`].
-const TAKEN: &str = "taken";
+pub(crate) const TAKEN: &str = "taken";
 
 /// The size limit of the rescue console's forms.
 const RESCUE_BYTES_MAX: usize = 8 * 1024;

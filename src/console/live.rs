@@ -133,7 +133,7 @@ impl LiveStream {
             Err(failure) => problem = Some(failure),
         }
 
-        parts.push(("problem", problem.map(|it| advice::sentence(&it.detail)).unwrap_or_default()));
+        parts.push(("problem", problem.as_ref().map(advice::of_problem).unwrap_or_default()));
         parts
     }
 

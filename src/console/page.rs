@@ -462,7 +462,7 @@ pub(super) fn title(problem: &Problem) -> &'static str {
 
 fn draw_refusal(page: Page, problem: &Problem) -> Response {
     let heading = heading(problem.status);
-    let sentence = advice::sentence(&problem.detail);
+    let sentence = advice::of_problem(problem);
     let rendered = render_refused(problem, &RefusedPage { page, problem, heading, sentence });
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }

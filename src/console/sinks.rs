@@ -153,7 +153,7 @@ impl Detail {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text("from")?.unwrap_or_default();
         let to = query.text("to")?.unwrap_or_default();
-        let why = |problem: Problem| advice::sentence(&problem.detail);
+        let why = |problem: Problem| advice::of_problem(&problem);
 
         let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
         let hours = node.sinks.balance(name, from_ms, to_ms).await;

@@ -24,7 +24,7 @@ use ringfort_runtime::error::NodeError;
 
 /// The code with which the rescue console refuses devices.
 pub(crate) const IN_RESCUE: &str = "rescue";
-const METHOD_FAILED: &str = "method_failed";
+pub const METHOD_FAILED: &str = "method_failed";
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
@@ -229,6 +229,7 @@ fn field_at_fault(error: &NodeError) -> Option<&str> {
         Refused::OutOfRange(range) => Some(range.field),
         Refused::BadName(_) | Refused::Taken { .. } | Refused::Task(TaskError::NameTaken(_)) => Some("name"),
         Refused::Task(TaskError::Invalid { field, .. }) => Some(field),
+        Refused::LastAdmin(_) => Some("scopes"),
         Refused::Rejected { field, .. } => field.as_deref(),
         _ => None,
     }

@@ -32,7 +32,7 @@ pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), 
 
 fn period(field: &str, text: &str) -> Result<Period, Problem> {
     let wrong = || format!("{field}: `{}` is no time; write {FORMS}", text.escape_debug());
-    Period::parse(text).ok_or_else(|| Problem::unprocessable("out_of_range", wrong()))
+    Period::parse(text).ok_or_else(|| Problem::unprocessable("out_of_range", wrong()).in_field(field))
 }
 
 /// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it starts 24 hours before
@@ -44,7 +44,7 @@ pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u
     // A writer whose clock is ahead may have begun the next hour.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
-        return Err(Problem::unprocessable("out_of_range", "`from` is later than `to`"));
+        return Err(Problem::unprocessable("out_of_range", "`from` is later than `to`").in_field("from"));
     }
     Ok((from_ms, to_ms))
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::rejection::Reason;
+use crate::control::rejection::{Reason, invalid_field};
 use crate::control::{Applied, Refused};
 use crate::kv::key;
 use crate::tasks::schedule::tick_text;
@@ -331,8 +331,10 @@ impl Documents {
         let from = tick_text(from_ms);
         let now = tick_text(draft.at_ms);
         if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
-            return Err(Reason::Invalid
-                .because(format!("from: {from} is in the past (it is {now}), and history does not change")));
+            return Err(invalid_field(
+                "from",
+                format!("{from} is in the past (it is {now}), and history does not change"),
+            ));
         }
         if (draft.at_ms.saturating_add(LATE_MS_MAX)..=self.sealed_ms).contains(&from_ms) {
             return Err(Reason::Conflict.because(format!(

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::form::Form;
+use crate::form::{self, Form};
 use ringfort_base::search::Phrase;
+use ringfort_http::problem::Problem;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::{Rule, Table};
 use ringfort_runtime::error::NodeError;
@@ -63,8 +64,14 @@ impl RuleForm {
     }
 
     /// The text of the table with this rule. It is checked when it is saved.
-    pub fn put_into(&self, mut table: Table) -> Result<String, NodeError> {
+    pub fn put_into(&self, mut table: Table) -> Result<String, Problem> {
         let rule = Rule { path: self.path.clone(), to: self.to.clone() };
+        rule.check_path().map_err(|why| form::invalid("path", why))?;
+        rule.check_target().map_err(|why| form::invalid("to", why))?;
+        if rule.path != self.was && table.rules.iter().any(|other| other.path == rule.path) {
+            return Err(form::invalid("path", "another rule has the same path"));
+        }
+
         if self.was.is_empty() {
             table.rules.push(rule);
         } else {

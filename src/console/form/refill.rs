@@ -1,12 +1,13 @@
 //! Shows a refusal on the page of its form: the form has what was submitted, is unfolded, and has the reason beside the
 //! field that caused it.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 
 use crate::form::controls::{Control, ControlKind, PageForm, option_value, toggle_value};
-use crate::form::{self, Form, stale};
+use crate::form::{Form, stale};
 use crate::html::{Document, ElementId};
 use crate::{advice, parts, show};
 use ringfort_http::problem::Problem;
@@ -74,7 +75,7 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
             // A private key that was pasted by mistake is a secret too.
             (_, Some(typed)) if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::Line | ControlKind::Version, Some(typed)) => {
-                document[*id].set("value", typed);
+                document[*id].set("value", &without_login(typed));
                 // A date input would drop a time of day.
                 if document[*id].get("type").as_deref() == Some("date") && !typed.is_empty() {
                     document[*id].remove("type");
@@ -88,6 +89,16 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
                 }
             }
         }
+    }
+}
+
+/// Removes the user and the password from a URL. Other text stays as it is.
+fn without_login(typed: &str) -> Cow<'_, str> {
+    let Ok(url) = typed.trim().parse::<Uri>() else { return typed.into() };
+    let login = url.scheme().and(url.authority()).and_then(|authority| authority.as_str().rsplit_once('@'));
+    match login {
+        Some((login, _)) if login.contains(':') => typed.replacen(&format!("{login}@"), "", 1).into(),
+        _ => typed.into(),
     }
 }
 
@@ -120,9 +131,6 @@ fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, proble
 }
 
 fn reason(problem: &Problem, attributes: &str) -> String {
-    // These quote what users have written, and advise nothing.
-    let is_quotation = [stale::CONFLICT, form::TAKEN].contains(&problem.code);
-    let text = if is_quotation { show::sentence(&problem.detail) } else { advice::sentence(&problem.detail) };
-    let notice = parts::notice("bad", show::with_code(text));
+    let notice = parts::notice("bad", show::with_code(advice::of_problem(problem)));
     format!("<div id=\"{REFUSAL_ID}\" tabindex=\"-1\"{attributes}>{notice}</div>")
 }

@@ -13,7 +13,7 @@ use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParame
 use ringfort_proto::control::difference::private;
 
 use ringfort_net::{resolve, roots};
-use ringfort_runtime::settings::mail::{MailOptions, Security, place};
+use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, place};
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay delays alarms.
@@ -64,10 +64,8 @@ impl Relay {
         let unreached = |why: String| Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)));
         let (host, port, security) =
             place(&options.server).ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
-        if security == Security::None && !options.user.is_empty() {
-            let why = "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`";
-            return Err(Kind::Login.because(why));
-        }
+        // A configuration file can set what the cluster's settings refuse.
+        check_login(&options.server, &options.user).map_err(|why| Kind::Login.because(why))?;
 
         let addresses = resolve::resolve(&host, port).await.map_err(|error| unreached(words(error)))?;
         let options = options.clone();

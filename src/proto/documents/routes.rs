@@ -68,19 +68,10 @@ impl Table {
     }
 
     fn add(&mut self, rule: Rule) -> Result<(), String> {
-        if rule.path.len().max(rule.to.len()) > FIELD_BYTES_MAX {
-            return Err(format!("`path` and `to` may each have {FIELD_BYTES_MAX} bytes"));
-        }
+        rule.check_path()?;
+        rule.check_target()?;
+
         let start = rule.start();
-        if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
-            return Err("`path` begins with a slash, and may have a `*` only at its end".to_owned());
-        }
-        match rule.to.strip_prefix("bucket:") {
-            Some(area) => {
-                Area::parse_keys(area).map(drop).map_err(|_not_one| "`to` names no bucket; write bucket:stations")?
-            }
-            None => check_url(&rule.to)?,
-        }
         let is_prefix = start.len() < rule.path.len();
         self.lengths.extend(is_prefix.then_some(start.len()));
         let rules = if is_prefix { &mut self.prefixes } else { &mut self.exact };
@@ -127,6 +118,32 @@ pub fn decoded(sent: &str) -> Vec<u8> {
 }
 
 impl Rule {
+    pub fn check_path(&self) -> Result<(), String> {
+        if self.path.len() > FIELD_BYTES_MAX {
+            return Err(format!("`path` may have {FIELD_BYTES_MAX} bytes"));
+        }
+
+        let start = self.start();
+        if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
+            return Err("`path` begins with a slash, and may have a `*` only at its end".to_owned());
+        }
+        Ok(())
+    }
+
+    pub fn check_target(&self) -> Result<(), String> {
+        if self.to.len() > FIELD_BYTES_MAX {
+            return Err(format!("`to` may have {FIELD_BYTES_MAX} bytes"));
+        }
+
+        match self.to.strip_prefix("bucket:") {
+            Some(area) if Area::parse_keys(area).is_err() => {
+                Err("`to` names no bucket; write bucket:stations".to_owned())
+            }
+            Some(_) => Ok(()),
+            None => Ok(check_url(&self.to)?),
+        }
+    }
+
     fn start(&self) -> &str {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }

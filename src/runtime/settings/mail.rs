@@ -51,6 +51,16 @@ pub enum Security {
     None,
 }
 
+/// Fails if the relay at `server` would get the user's password without TLS.
+pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
+    match place(server) {
+        Some((_, _, Security::None)) if !user.is_empty() => {
+            Err("a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`")
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Parses a relay's URL into host, port and security.
 pub fn place(server: &str) -> Option<(String, u16, Security)> {
     let (security, default_port, rest) = match server.trim_end_matches('/').split_once("://")? {

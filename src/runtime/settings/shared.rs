@@ -60,6 +60,9 @@ pub struct Changed {
     pub dropped_password: bool,
 }
 
+const MAIL_SERVER: &str = "mail_server";
+const MAIL_USER: &str = "mail_user";
+
 fn invalid(key: &str, why: impl std::fmt::Display) -> NodeError {
     invalid_field(key, why).into()
 }
@@ -141,6 +144,11 @@ impl Configuration {
         let dropped_password = !dropped.is_empty();
         changes.extend(dropped.into_iter().map(|key| (key.to_owned(), None)));
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
+        if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
+            let new = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
+            mail::check_login(&new(MAIL_SERVER), &new(MAIL_USER)).map_err(|why| invalid(MAIL_USER, why))?;
+        }
+
         let differing = changes.iter().filter(|(key, new)| old.get(*key) != new.as_ref());
         let words: Vec<_> = differing
             .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))

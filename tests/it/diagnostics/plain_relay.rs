@@ -1,7 +1,7 @@
 //! Mail without TLS, by `smtp+plain://`. The relay announces STARTTLS and then refuses it, as one with a lost
 //! certificate does.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::Node;
 use crate::support::api::ask;
@@ -31,9 +31,14 @@ async fn mail_goes_without_tls_only_by_the_explicit_scheme_and_never_with_a_logi
     send_test_mail(&node).await.unwrap();
     assert_eq!(site.mails("a test")[0]["to"], "operator@site.example");
 
-    // The relay would accept this login in the clear.
-    set(&node, "mail_user", "ringfort").await;
+    let refused = ask(&node.owner(), "PUT", "settings/mail_user", json!({ "value": "ringfort" })).await;
+    assert_eq!(refused.status, 422, "{refused:?}");
+
+    // A machine's file can still add a login, which the relay would accept in the clear.
     set(&node, "mail_password", PASSWORD).await;
+    let file = node.data.join("ringfort.toml");
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap_or_default() + "mail_user = \"ringfort\"\n").unwrap();
+    assert_eq!(ask(&node.owner(), "POST", "config/reload", Value::Null).await.status, 200);
     let refusal = send_test_mail(&node).await.unwrap_err();
     assert!(refusal.contains("never sent without TLS") && refusal.contains("mail_user"), "{refusal}");
     assert_eq!((site.events("login").len(), site.mails("a test").len()), (0, 1));
