@@ -201,19 +201,8 @@ export class Queue<T = unknown> {
   /** The jobs that are not dead. The group that must wait longest comes first. Pages are read as you iterate. */
   async *waiting(): AsyncGenerator<WaitingJob<T>> {
     type Listed = Row & Omit<WaitingJob, "until"> & { until?: string };
-    for await (const [row] of rowsOf<Listed>(this.#nodes, {
-      segments: ["queue", this.name, "waiting"],
-      query: {},
-      member: "jobs",
-    })) {
-      yield {
-        id: row.id,
-        group: row.group ?? undefined,
-        value: (await valueIn(row)) as T,
-        state: row.state,
-        error: row.error,
-        until: row.until ? new Date(row.until) : undefined,
-      };
+    for await (const [row, job] of this.#list<Listed>("waiting")) {
+      yield { ...job, state: row.state, error: row.error, until: row.until ? new Date(row.until) : undefined };
     }
   }
 
@@ -225,19 +214,16 @@ export class Queue<T = unknown> {
   /** The latest deaths first. Pages are read as you iterate. */
   async *dead(): AsyncGenerator<DeadJob<T>> {
     type Listed = Row & Omit<DeadJob, "diedAt"> & { died_at: string };
-    for await (const [row] of rowsOf<Listed>(this.#nodes, {
-      segments: ["queue", this.name, "dead"],
-      query: {},
-      member: "jobs",
-    })) {
-      yield {
-        id: row.id,
-        group: row.group ?? undefined,
-        value: (await valueIn(row)) as T,
-        cause: row.cause,
-        error: row.error,
-        diedAt: new Date(row.died_at),
-      };
+    for await (const [row, job] of this.#list<Listed>("dead")) {
+      yield { ...job, cause: row.cause, error: row.error, diedAt: new Date(row.died_at) };
+    }
+  }
+
+  /** Each row of a list, with the members that all listed jobs have. */
+  async *#list<Listed extends Row & { id: string; group?: string | undefined }>(list: "waiting" | "dead") {
+    const request = { segments: ["queue", this.name, list], query: {}, member: "jobs" };
+    for await (const [row] of rowsOf<Listed>(this.#nodes, request)) {
+      yield [row, { id: row.id, group: row.group ?? undefined, value: (await valueIn(row)) as T }] as const;
     }
   }
 

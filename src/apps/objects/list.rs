@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Objects;
+use ringfort_base::search::Phrase;
 use ringfort_kv::list::Range;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::{Row, STUCK_ALARM};
@@ -13,6 +14,13 @@ use ringfort_runtime::join::join_all;
 
 /// The most objects with one alarm that a list of devices finds.
 pub const ALARMED_MAX: usize = 1000;
+
+/// Which ids of a class are listed.
+pub enum IdSearch<'a> {
+    Prefix(&'a str),
+    /// Reads all ids.
+    Phrase(Phrase),
+}
 
 pub struct ListedObject {
     pub id: String,
@@ -32,15 +40,25 @@ impl Objects {
     pub async fn list_class(
         &self,
         class: &str,
-        (prefix, after): (&str, &str),
+        (search, after): (&IdSearch<'_>, &str),
         limit: usize,
     ) -> Result<(Vec<ListedObject>, Option<String>), NodeError> {
         // Any id resolves to the bucket of its class.
         let bucket = self.resolve(class, "-")?.bucket;
-        let range = Range { prefix: prefix.into(), after: after.into(), way: Way::Forward };
-        let page = self.keys.list(&bucket, range, limit).await?;
+        let range = |prefix: &str| Range { prefix: prefix.into(), after: after.into(), way: Way::Forward };
+        let (keys, next) = match search {
+            IdSearch::Prefix(prefix) => {
+                let page = self.keys.list(&bucket, range(prefix), limit).await?;
+                (page.keys, page.next)
+            }
+            IdSearch::Phrase(phrase) => {
+                let has_phrase = |key: &[u8], _: &_| phrase.is_in(&String::from_utf8_lossy(key));
+                let (found, _) = self.keys.scan(&bucket, range(""), limit, has_phrase).await?;
+                (found.rows.into_iter().map(|(listed, _)| listed).collect(), found.next)
+            }
+        };
 
-        let mut objects = join_all(page.keys.iter().map(|listed| async move {
+        let mut objects = join_all(keys.iter().map(|listed| async move {
             let id = String::from_utf8_lossy(&listed.key).into_owned();
             ListedObject { row: self.stored_row(class, &id).await, id, written_ms: listed.at_ms }
         }))
@@ -48,7 +66,7 @@ impl Objects {
 
         // A removed object keeps its row for a day.
         objects.retain(|it| !it.row.as_ref().is_ok_and(|row| row.state.is_none()));
-        Ok((objects, page.next.map(|key| String::from_utf8_lossy(&key).into_owned())))
+        Ok((objects, next.map(|key| String::from_utf8_lossy(&key).into_owned())))
     }
 
     /// The ids of objects that have an alarm, and whether there are more than those.

@@ -12,8 +12,9 @@ use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use ringfort_apps::objects::alarms::RaisedAlarm;
-use ringfort_apps::objects::list::ListedObject;
+use ringfort_apps::objects::list::{IdSearch, ListedObject};
 use ringfort_apps::objects::view::ObjectView;
+use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
@@ -73,8 +74,18 @@ impl ObjectsPage {
         let Some(first_class) = self.classes.first() else { return Ok(()) };
         self.class = if class.is_empty() { first_class.clone() } else { class.to_owned() };
 
-        let (rows, next) = node.objects.list_class(&self.class, (prefix, after), ROWS_PER_PAGE).await?;
-        let url = format!("{PAGE}?class={}&prefix={}", self.class, show::escaped(prefix));
+        let list = async |search| node.objects.list_class(&self.class, (&search, after), ROWS_PER_PAGE).await;
+        let mut scans = self.form.has("scan");
+        let (mut rows, mut next) = if scans { Default::default() } else { list(IdSearch::Prefix(prefix)).await? };
+
+        // If no id begins with the text, it may stand anywhere in one, in any letter case.
+        scans |= rows.is_empty() && next.is_none() && after.is_empty() && !prefix.is_empty();
+        if scans {
+            (rows, next) = list(IdSearch::Phrase(Phrase::new(prefix))).await?;
+        }
+
+        let scan = if scans { "&scan=1" } else { "" };
+        let url = format!("{PAGE}?class={}&prefix={}{scan}", self.class, show::escaped(prefix));
         self.rows = Some(rows);
         self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
         self.first_url = (!after.is_empty()).then_some(url);
@@ -93,7 +104,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
     // The page stays usable, because a call creates a missing object.
     let Err(problem) = found.map_err(Problem::from) else { return page::render(&shown) };
-    page::render_refused(&problem, &ObjectsPage { failure: Some(advice::sentence(&problem.detail)), ..shown })
+    page::render_refused(&problem, &ObjectsPage { failure: Some(advice::of_problem(&problem)), ..shown })
 }
 
 pub async fn call(State(node): State<Node>, visit: Visit, form: Form) -> Answer {

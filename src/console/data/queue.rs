@@ -1,6 +1,8 @@
 //! The bucket page of a queue. Instead of keys it shows the job counts, the waiting jobs, the dead ones or
 //! those of one group, and a form for a new job.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
@@ -11,6 +13,7 @@ use crate::form::Form;
 use crate::page::Refused;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
+use ringfort_base::search::Phrase;
 use ringfort_diagnostics::series::Range;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
 use ringfort_features::queues::view::{JobView, QueueView, guess_content_type};
@@ -58,6 +61,8 @@ pub(crate) struct QueuePage {
     /// The group whose jobs are listed, or empty.
     group: String,
     jobs: Vec<JobView>,
+    /// If that group has no job: the groups with its text in their names, and whether more may exist.
+    similar: (BTreeSet<String>, bool),
     first: Option<String>,
     next: Option<String>,
     /// The success message to display, or empty.
@@ -117,10 +122,15 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         groups = (groups * PAGE_JOBS_TARGET / found.jobs.len()).max(1);
     };
 
+    let is_search = listing == Listing::Group && found.jobs.is_empty() && query.text("done")?.is_none();
+    let similar =
+        if is_search { node.queues.find_groups(&queue, &Phrase::new(group)).await? } else { Default::default() };
+
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", listing.name());
+    // A search reads the whole queue, which is too much for each update.
+    let mut page = if is_search { Page::new } else { Page::live }(node, visit, Section::App, &bucket);
     // The next update must not switch to the other list, and put another button under the pointer.
-    let mut page = Page::live(node, visit, Section::App, &bucket);
     if listing != Listing::Group && query.text("show")?.is_none() {
         page.here = format!("{list_url}&{}", uri.query().unwrap_or_default()).trim_end_matches('&').to_owned();
     }
@@ -132,6 +142,7 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         listing,
         group: group.to_owned(),
         jobs: found.jobs,
+        similar,
         next: found.next.map(|next| format!("{list_url}&after={next}")),
         first: after.map(|_| list_url),
         bucket,

@@ -10,16 +10,18 @@ use super::view::{JobView, Jobs};
 use super::{Queue, Queues, check_access, corrupt_row_error};
 use crate::indexes::query::Query;
 use ringfort_base::codec;
-use ringfort_kv::list::Found;
+use ringfort_base::search::Phrase;
+use ringfort_kv::list::Range;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::object::Sibling;
+use ringfort_proto::kv::rows::Way;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{JobCommand, Step, TargetJobs};
-use ringfort_proto::queue::{DIED_FIELD, READY_FIELD, archive, options};
+use ringfort_proto::queue::step::{BACKOFF_MS_MAX, JobCommand, Step, TargetJobs};
+use ringfort_proto::queue::{DIED_FIELD, READY_FIELD, UNGROUPED_PREFIX, archive, options};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -53,6 +55,42 @@ pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeErro
 
 fn invalid(why: &str) -> NodeError {
     Reason::Invalid.because(why).into()
+}
+
+fn invalid_cursor() -> NodeError {
+    invalid("after: give the `next` of a page")
+}
+
+/// A position in the list of waiting jobs.
+struct WaitingCursor {
+    /// Divides the list. It stays the same for all pages, so that no group is listed twice or left out.
+    horizon_ms: u64,
+    is_beyond: bool,
+    after: Option<Vec<u8>>,
+}
+
+impl WaitingCursor {
+    fn parse(text: &str) -> Option<Self> {
+        let [horizon_ms, is_beyond, after] = *text.split('.').collect::<Vec<_>>() else { return None };
+        let after = Some(codec::from_base64url(after)?).filter(|after| !after.is_empty());
+        Some(Self { horizon_ms: horizon_ms.parse().ok()?, is_beyond: is_beyond.parse().ok()?, after })
+    }
+
+    fn encode(&self) -> String {
+        format!(
+            "{}.{}.{}",
+            self.horizon_ms,
+            self.is_beyond,
+            codec::base64url(self.after.as_deref().unwrap_or_default())
+        )
+    }
+
+    fn query(&self, limit: usize) -> Query {
+        let horizon = Some(self.horizon_ms.to_string());
+        let after = self.after.clone();
+        let all = Query { index: READY_FIELD.to_owned(), after, limit, with_values: true, ..Query::default() };
+        if self.is_beyond { Query { from: horizon, ..all } } else { Query { before: horizon, reverse: true, ..all } }
+    }
 }
 
 impl JobsChanged {
@@ -105,28 +143,44 @@ impl Queues {
         Ok(row.dead.iter().any(|job| job.id == id.job) || self.read_archived(queue, &id).await?.is_some())
     }
 
-    /// Reads up to `limit` rows by an index of times, the latest first.
-    async fn read_page(
-        &self,
-        queue: &Queue,
-        index: &str,
-        after: Option<&str>,
-        limit: usize,
-    ) -> Result<Found, NodeError> {
-        let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
-        let after = after.filter(|text| !text.is_empty()).map(cursor).transpose()?;
-        let query =
-            Query { index: index.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
-        self.indexes.query(&queue.name, &query).await
+    /// The groups whose names contain the phrase, and whether the search has ended before the last group.
+    pub async fn find_groups(&self, queue: &Queue, phrase: &Phrase) -> Result<(BTreeSet<String>, bool), NodeError> {
+        let group_of = |key: &[u8]| {
+            let key = std::str::from_utf8(key).ok()?;
+            let group = archive::group_of(key).unwrap_or(key);
+            (!group.starts_with(UNGROUPED_PREFIX) && phrase.is_in(group)).then(|| group.to_owned())
+        };
+
+        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        let (found, _) = self.keys.scan(&queue.name, all, PAGE_GROUPS_MAX, |key, _| group_of(key).is_some()).await?;
+        Ok((found.rows.iter().filter_map(|(listed, _)| group_of(&listed.key)).collect(), found.next.is_some()))
     }
 
-    /// Lists the jobs of up to `limit` groups that are not dead. The group that must wait longest comes first, so that a
-    /// backlog does not hide the jobs that keep failing.
+    /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within the longest back-off
+    /// come first, from the one that waits longest, and then the later ones. So neither a backlog nor jobs for later days
+    /// hide those that keep failing.
     pub async fn list_waiting_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
-        let found = self.read_page(queue, READY_FIELD, after, limit).await?;
+        let mut cursor = Some(match after.filter(|text| !text.is_empty()) {
+            Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor)?,
+            None => {
+                WaitingCursor { horizon_ms: self.cluster.time_ms() + BACKOFF_MS_MAX, is_beyond: false, after: None }
+            }
+        });
+
+        let mut rows = Vec::new();
+        while let Some(position) = cursor.take_if(|_| rows.len() < limit) {
+            let found = self.indexes.query(&queue.name, &position.query(limit - rows.len())).await?;
+            rows.extend(found.rows);
+
+            if found.next.is_some() {
+                cursor = Some(WaitingCursor { after: found.next, ..position });
+                break;
+            }
+            cursor = (!position.is_beyond).then_some(WaitingCursor { is_beyond: true, after: None, ..position });
+        }
 
         let mut jobs = Vec::new();
-        for (listed, object) in &found.rows {
+        for (listed, object) in &rows {
             let mut row = decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?;
             row.advance_to(self.cluster.time_or_own());
 
@@ -136,12 +190,16 @@ impl Queues {
                 row.jobs.into_iter().zip(states).map(|(job, state)| JobView::from_stored(&key, job, Some(state))),
             );
         }
-        Ok(Jobs { jobs, next: found.next.map(|next| codec::base64url(&next)) })
+        Ok(Jobs { jobs, next: cursor.map(|cursor| cursor.encode()) })
     }
 
     /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
     pub async fn list_dead_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
-        let found = self.read_page(queue, DIED_FIELD, after, limit).await?;
+        let after = after.filter(|text| !text.is_empty());
+        let after = after.map(|text| codec::from_base64url(text).ok_or_else(invalid_cursor)).transpose()?;
+        let query =
+            Query { index: DIED_FIELD.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
+        let found = self.indexes.query(&queue.name, &query).await?;
 
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {

@@ -16,7 +16,7 @@ use ringfort_base::checksum;
 use ringfort_base::id::OpId;
 
 /// A back-off doubles up to this length.
-const BACKOFF_MS_MAX: u64 = 3_600_000;
+pub const BACKOFF_MS_MAX: u64 = 3_600_000;
 /// How long a job waits after [`Report::Release`] before it can be taken again.
 const RELEASE_PAUSE_MS: u64 = 1_000;
 /// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by [`JOB_BYTES_MAX`] bytes.

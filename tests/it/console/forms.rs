@@ -117,3 +117,50 @@ async fn a_bucket_of_objects_leads_to_their_methods() {
     assert!(!key.contains(">Edit<"));
     assert_says(&ann.page("/data/out").await, &["New key"]);
 }
+
+/// The name of the field that a refusal marks.
+fn marked_field(html: &str) -> Option<&str> {
+    let tag = html.split('<').find(|tag| tag.contains("aria-invalid"))?;
+    tag.split_once(" name=\"")?.1.split('"').next()
+}
+
+#[tokio::test]
+async fn a_refusal_marks_the_field_that_has_caused_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let ann = Browser::signed_in(&node, "ann", &["admin"]).await;
+    call(&node.owner(), "PUT", "/v1/buckets/a", &[], "{}").await;
+    ann.post("/sinks", &[("name", "erp"), ("buckets", "a"), ("to", "pull")]).await;
+    ann.post("/documents", &[("name", "tariff"), ("text", "1")]).await;
+    ann.post("/documents/tariff", &[("based_on", "1"), ("text", "2")]).await;
+
+    let forms: [(&str, &[(&str, &str)], &str); 6] = [
+        ("/documents", &[("name", "d"), ("text", "x"), ("from", "2020-01-01 08:00")], "from"),
+        ("/documents/tariff", &[("based_on", "1"), ("shown", "1"), ("text", "3")], "text"),
+        ("/sinks/erp/resend", &[("from", "gestern"), ("to", "")], "from"),
+        ("/routes", &[("rule", "save"), ("was", ""), ("path", "nope"), ("to", "bucket:a")], "path"),
+        ("/routes", &[("rule", "save"), ("was", ""), ("path", "/a"), ("to", "nope")], "to"),
+        ("/settings/users/ann/scopes", &[("scope", "data"), ("groups", "")], "scope"),
+    ];
+    for (path, fields, field) in forms {
+        let reply = ann.post(path, fields).await;
+        assert_eq!(marked_field(reply.text()), Some(field), "{path}: {}", reply.text());
+    }
+
+    let refused =
+        ann.post("/sinks", &[("name", "crm"), ("buckets", "a"), ("to", "https://u:hunter2@crm.example/in")]).await;
+    assert!(refused.text().contains("value=\"https://crm.example/in\""), "{}", refused.text());
+    assert!(!refused.text().contains("hunter2"), "{}", refused.text());
+}
+
+#[tokio::test]
+async fn objects_and_groups_of_jobs_are_found_in_any_letter_case() {
+    let (_vendor, node, owner) = support::objects::start("buckets.q.kind = 'queue'").await;
+    support::objects::run(&owner, "Depot-Süd", "add", ()).await;
+    support::queues::put(&owner, "group=Door-8", "1").await;
+    let ann = Browser::signed_in(&node, "ann", &["admin"]).await;
+
+    assert_says(&ann.page("/application/objects?prefix=sud").await, &["Depot-Süd"]);
+    assert_says(&ann.page("/data/q?group=door-8").await, &[">Door-8<"]);
+    assert!(!ann.page("/data/q?group=door-9").await.contains("Door-8"));
+}

@@ -77,6 +77,25 @@ async fn a_job_in_its_back_off_is_listed_first_and_keeps_its_tries_when_it_is_re
 }
 
 #[tokio::test]
+async fn jobs_for_later_days_are_listed_last_on_pages_of_any_size() {
+    let (_dir, _node, admin) = start().await;
+    let mut expected = Vec::new();
+    for delay in ["delay=30m", "delay=10m", "", "delay=1d", "delay=2d"] {
+        expected.push(put(&admin, delay, "1").await);
+    }
+
+    for limit in 1..=6 {
+        let (mut listed, mut after) = (Vec::new(), Some(String::new()));
+        while let Some(cursor) = after {
+            let page = get(&admin, &format!("queue/q/waiting?limit={limit}&after={cursor}")).await;
+            listed.extend(page["jobs"].as_array().unwrap().iter().map(|job| job["id"].clone()));
+            after = page["next"].as_str().map(str::to_owned);
+        }
+        assert_eq!(listed, expected, "{limit}");
+    }
+}
+
+#[tokio::test]
 async fn a_job_passes_leases_and_back_offs_and_dies_without_being_overtaken() {
     let (_dir, node, admin) = start().await;
     let id = put(&admin, "group=secret-door&tries=3&backoff=200ms", "1").await;

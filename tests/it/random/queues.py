@@ -14,6 +14,7 @@ from world import AFTER_RESTART, AFTER_RESTORE, AFTER_STEP, AT_END, TRAITS, brie
 
 TRAITS["queues"] = "jobs, and the removal and restore of their queues"
 TRAITS["next-jobs"] = "reports that also take the next job"
+TRAITS["retry-now"] = "the early end of a job's delay"
 NAME = "chores"
 PATH = f"/v1/queue/{NAME}"
 GROUPS = ["plain", "../a b+grüß", "g" * 256]
@@ -198,10 +199,24 @@ def order(world, site) -> None:
     world.counts[f"(jobs: {verb})"] += len(meant)
 
 
+def retry_now(world, site) -> None:
+    """Ends a delay at every fourth step. It draws no random number, so that known seeds replay."""
+    delayed = [job for job in jobs_of(site) if job.state == "delayed"]
+    if not delayed or world.number % 4 or not world.has("retry-now"):
+        return
+    job = delayed[0]
+    world.say(f"queue: retry {job.id:.24} now")
+    told = ask_once(site.up()[0], "waiting/retry", {"id": job.id})
+    require(told == {"jobs": 1, "left": 0}, f"the retry of a delayed job gives {told}")
+    job.state = "ready"
+    world.counts["(jobs: retried now)"] += 1
+
+
 def make_moves(world, site) -> None:
     try:
         for move in world.random.choices([put, take, report, order], [4, 1, 4, 2], k=6):
             move(world, site)
+        retry_now(world, site)
     except InDoubt:
         # It may take effect at any time, and nobody would have the receipt.
         world.counts["(queues given up after a 504)"] += 1
@@ -253,6 +268,13 @@ def check_lists(site, node) -> None:
     told = sorted(row["id"] for row in node.get(f"{PATH}/dead")["jobs"])
     known = sorted(job.id for job in jobs_of(site) if job.state == "dead")
     require(told == known, f"{node.name} lists the dead jobs {told}, not {known}")
+
+    told, after = [], ""
+    while after is not None:
+        page = node.get(f"{PATH}/waiting?{query(limit=3, after=after)}")
+        told, after = told + [(row["id"], row["state"]) for row in page["jobs"]], page.get("next")
+    known = sorted((job.id, shown_state(site, job)) for job in jobs_of(site) if job.state != "dead")
+    require(sorted(told) == known, f"{node.name} lists the waiting jobs {sorted(told)}, not {known}")
 
 
 def check_counts(site, node) -> None:
