@@ -394,7 +394,8 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
     let DrainArguments { node, reason, lasts } = arguments;
     let document = DrainRequest { reason: reason.clone(), lasts: lasts.clone() };
     let part = client.tell(Method::POST, &path(node, "drain"), &document).await?;
-    output::answer(&part, as_json, |MemberChange { name, .. }| {
+    output::answer(&part, as_json, |MemberChange { name, warnings, .. }| {
+        output::warnings(&warnings);
         output::note(format_args!(
             "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
          `ringfort undrain {name}` ends it",

@@ -20,7 +20,7 @@ use ringfort_proto::control::members::{Change, LayoutCommit, MemberState};
 use ringfort_proto::control::part::{Drain, Part};
 use ringfort_proto::control::{Command, Refused, State};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::error::NodeError;
+use ringfort_runtime::error::{NodeError, Retirement};
 
 /// How long a node must be down before it can be replaced without confirmation. A restart takes less.
 const REPLACED_AFTER: Duration = Duration::from_secs(600);
@@ -114,6 +114,9 @@ pub struct MemberChange {
     pub reason: String,
     /// The number of the staged plan; null if none waits for a commit.
     pub plan: Option<u64>,
+    /// Consequences that the caller may not expect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Ring {
@@ -246,7 +249,7 @@ impl Ring {
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
-            Some(why) => Err(NodeError::MayReturn { name: self.name_of(node), why }),
+            Some(why) => Err(NodeError::MayReturn { name: self.name_of(node), why, attempt: Retirement::Removal }),
         }
     }
 
@@ -267,7 +270,7 @@ impl Ring {
     pub(crate) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(old) {
             Some(why) if !gone_for_good && is_expected(why) => {
-                Err(NodeError::MayReturn { name: self.name_of(old), why })
+                Err(NodeError::MayReturn { name: self.name_of(old), why, attempt: Retirement::Replacement })
             }
             Some(_) | None => Ok(()),
         }
@@ -315,8 +318,17 @@ impl Ring {
         let node = self.control.node_named(which)?;
         let until = |lasts: Duration| (WallTime::now() + lasts).as_millis();
         let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
+        let is_drain = drain.is_some();
         self.control.submit(caller, Command::Cluster(Change::Drain { node, drain })).await?;
-        self.part_of(node)
+
+        let mut change = self.part_of(node)?;
+        if is_drain && !self.cluster.live().contains(&node) {
+            change.warnings.push(format!("machine `{}` is down, and comes back drained", change.name));
+        }
+        if is_drain && self.cluster.is_all_drained() {
+            change.warnings.push("every machine that is up is drained, so a load balancer has no target".to_owned());
+        }
+        Ok(change)
     }
 
     /// Checks that the other voters can continue at once without `node`. A removed node counts as down even while it is
@@ -337,6 +349,7 @@ impl Ring {
             part: member.state,
             reason: member.reason.clone(),
             plan: state.staged.as_ref().map(|staged| staged.version),
+            warnings: Vec::new(),
         })
     }
 }

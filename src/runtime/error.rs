@@ -138,9 +138,9 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The node is not removed, because it may return soon and a removed node can never rejoin.
-    #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why))]
-    MayReturn { name: String, why: MayReturn },
+    /// The node may return soon. A removed node can never rejoin, and a replaced one would return only to be emptied.
+    #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
+    MayReturn { name: String, why: MayReturn, attempt: Retirement },
     #[error("{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed")]
     NoQuorum { wanted: u8, owners: u8 },
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
@@ -287,17 +287,27 @@ fn describe_may_return(name: &str, why: MayReturn) -> String {
     }
 }
 
-/// The advice for a node that should not be removed yet.
-fn removal_advice(name: &str, why: MayReturn) -> String {
+/// How a node that is down leaves the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retirement {
+    Removal,
+    Replacement,
+}
+
+/// The advice for a node that should not be removed or replaced yet.
+fn removal_advice(name: &str, why: MayReturn, attempt: Retirement) -> String {
     const IF_GONE: &str = "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
 
-    match why {
-        MayReturn::IsUp | MayReturn::Restarts => {
+    match (why, attempt) {
+        (MayReturn::IsUp | MayReturn::Restarts, _) => {
             format!("wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}")
         }
-        MayReturn::WasThere { .. } | MayReturn::TooEarly { .. } => format!(
+        (MayReturn::WasThere { .. } | MayReturn::TooEarly { .. }, Retirement::Removal) => format!(
             "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {IF_GONE}"
         ),
+        (MayReturn::WasThere { .. } | MayReturn::TooEarly { .. }, Retirement::Replacement) => {
+            format!("start it again; if you know that {IF_GONE}")
+        }
     }
 }
 

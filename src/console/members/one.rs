@@ -105,6 +105,8 @@ struct View {
     leaves: bool,
     /// How many machines would have data without this one.
     others: usize,
+    /// Whether every other machine is down or drained.
+    is_last_target: bool,
     is_up: bool,
     /// What is lost if it never comes back.
     loss: String,
@@ -143,6 +145,7 @@ fn view(node: &Node, member: MemberView) -> View {
         paused: ring.pause.is_some(),
         past: node.membership.past_of(id),
         others: ring.nodes.iter().filter(|share| share.id != id).count(),
+        is_last_target: node.cluster.undrained().iter().all(|other| *other == id),
         leaves: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
         loss: loss(node.ring.lost_with(id)),

@@ -113,6 +113,10 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     let page = olga.page("/members/1").await;
     assert!(page.contains("256 of the 256 parts") && page.contains("Yes, one of 3 machines"), "{page}");
 
+    // Before a machine is taken out, its page names what follows.
+    assert!(page.contains("With fewer than three machines left") && !page.contains("serves the console"), "{page}");
+    assert!(olga.page("/members/2").await.contains("serves the console that you are using"));
+
     // From the second machine's console the first is drained, and comes back.
     let drain = [("reason", "a new <disk>"), ("for", "15m")];
     assert!(done(&olga, "/members/1/drain", &drain).await.contains("Devices are asked to use other machines."));
@@ -157,6 +161,8 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     // It was there a moment ago, so its name alone does not do.
     let page = refused(&olga, "/members/3/remove", &[("name", "n3")], 409).await;
     assert!(page.contains("may come back") && page.contains("name=\"gone\""), "{page}");
+    let page = refused(&olga, "/members/3/replace", &[("name", "n3"), ("by", "1")], 409).await;
+    assert!(page.contains("may come back") && !page.contains("ringfort replace n3"), "{page}");
     // A line for a new machine in its place is an admin's.
     assert_eq!(olga.post("/members/3/invite", &[("ttl", "1h"), ("count", "1")]).await.status, 403);
     let ann = Browser::signed_in(&nodes[0], "ann", &["admin"]).await;
@@ -169,6 +175,9 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
             .then_some(())
     })
     .await;
+    for path in ["/", "/logs", "/outcomes"] {
+        assert!(olga.page(path).await.contains("have left the cluster, such as n3"), "{path}");
+    }
     let audit = nodes[0].owner().ask(Method::GET, "/v1/audit?chain=access").await.map_err(|f| f.message).unwrap();
     assert!(audit.to_string().contains("removes machine `n3`") && audit.to_string().contains("olga"), "{audit}");
 }
@@ -260,8 +269,12 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     }
     let page = olga.page("/ring").await;
     assert!(page.contains("the line is needed") && page.contains("Go on copying"), "{page}");
+    // The table of machines and that of transfers count the same parts.
+    let counts = ["data-label=\"Arriving\">256<", "256 parts left"].map(|text| page.matches(text).count());
+    assert_eq!(counts, [2, 2], "{page}");
     let member = olga.page("/members/2").await;
     assert!(member.contains("copying is paused") && member.contains("256 parts are still to be copied"), "{member}");
+    assert!(!member.contains("being copied"), "{member}");
     let overview = olga.page("/").await;
     assert!(overview.contains("Let copying go on.") && overview.contains(r#"href="/ring">Open"#), "{overview}");
     done(&olga, "/ring/resume", &[]).await;

@@ -59,6 +59,11 @@ async fn a_site_fails_when_the_only_machine_without_a_drain_goes_down() {
     }
     assert_ne!(get(&owner, "verdict").await["state"], "failing");
 
+    assert!(call(&owner, "GET", "/members/3", &[], "").await.text().contains("a load balancer has no target"));
+    let last = ask(&owner, "POST", "members/3/drain", json!({})).await.json();
+    assert!(last["warnings"].to_string().contains("a load balancer has no target"), "{last}");
+    assert_eq!(ask(&owner, "POST", "members/3/undrain", json!({})).await.status, 200);
+
     kill(&cluster, 2).await;
     let verdict = eventually("the verdict", async || {
         Some(get(&owner, "verdict").await).filter(|verdict| verdict["state"] == "failing")
