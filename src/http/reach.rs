@@ -112,6 +112,10 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
+        // A row has the results of other callers' calls. A token that names the bucket was meant to read it.
+        (Need::ReadValues, Kind::Strong) if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() => {
+            "this bucket holds the app's objects; read them with a token that names the bucket, or with the scope data:read"
+        }
         (Need::ReadValues, Kind::Queue) if !caller.may(Need::ReadData) => {
             "reading a queue's jobs without taking them needs the scope data:read"
         }

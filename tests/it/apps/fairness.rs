@@ -96,7 +96,8 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
     for (method, path, status) in [
         ("PUT", "/v1/kv/meters/report", 403),
         ("DELETE", "/v1/kv/meters/report", 403),
-        ("GET", "/v1/kv/meters/report", 200),
+        ("GET", "/v1/kv/meters/report", 403),
+        ("GET", "/v1/kv/meters?values=true", 403),
         ("GET", "/v1/kv/commands/large", 403),
         ("GET", "/v1/kv/commands?values=true", 403),
         ("PUT", "/v1/kv/readings/k", 200),
@@ -105,6 +106,11 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
     }
     let batch = json!({ "ops": [{ "op": "delete", "bucket": "meters", "key": "report" }] }).to_string();
     assert!(call(&shared, "POST", "/v1/batch", &[], batch).await.text().contains("holds the app's objects"));
+
+    let rights = json!({ "name": "display", "scopes": ["device:read"], "only": ["meters"] }).to_string();
+    let token = call(&owner, "POST", "/v1/tokens", &[], rights).await.json();
+    let display = crate::support::client(&url, token["token"].as_str());
+    assert_eq!(call(&display, "GET", "/v1/kv/meters/report", &[], "").await.status, 200);
 }
 
 #[tokio::test]
