@@ -77,6 +77,17 @@ impl S3Error {
         Self { text: format!("S3 responds with {}: {cause}", self.response), ..self.clone() }
     }
 
+    /// A server that takes the bucket from the host name takes the URL's path for a file, which is missing.
+    pub fn explain_listing(self) -> Self {
+        if !self.is_absent {
+            return self;
+        }
+        self.with_cause(
+            "`backup_s3_url` names a file, not a bucket; if the bucket is in the host name, move the URL's path to \
+             `backup_s3_folder`",
+        )
+    }
+
     /// Names the permission that the request needs, if access was denied.
     pub fn or_missing_permission(&self, permission: &str) -> Self {
         if !self.is_denied {

@@ -146,8 +146,10 @@ impl Client {
         for _ in 0..LIST_PAGES_MAX {
             let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
             query.extend([("list-type", "2"), ("prefix", &prefix)]);
-            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) =
-                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
+            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) = self
+                .send_with_retries(&Request::new(Method::Get, None, &query))
+                .await
+                .map_err(S3Error::explain_listing)?
             else {
                 return Err(S3Error::unexpected());
             };

@@ -152,6 +152,7 @@ async fn a_refusal_names_its_cause_and_only_a_good_upload_prunes() {
             "`eu-1`",
         ),
         (json!({ "on": "list", "status": 403, "code": "AccessDenied", "skew_s": 7200 }), "2 h behind that of S3"),
+        (json!({ "on": "list", "status": 404, "code": "NoSuchKey" }), "path to `backup_s3_folder`"),
         (json!({ "on": "part", "status": 403, "code": "QuotaExceeded" }), "the bucket is full"),
         (json!({ "on": "complete", "keep": 1 }), "S3 has kept 1 of"),
     ];
