@@ -130,10 +130,13 @@ export const Site = {
     return true;
   },
 
-  /** @type {(me: SiteMe, change: { channel: string, by: string }) => void} */
-  setChannel(me, { channel, by }) {
-    if (channel !== me.state.channel) log(me, `${by} moves it to the channel ${channel}.`, true);
-    me.state.channel = channel;
+  /** @type {(me: SiteMe, change: Edit & { by: string }) => string} Returns the channel that is in force afterwards. */
+  setChannel(me, { value, shown, by }) {
+    if (isStale(shown, me.state.channel)) return me.state.channel;
+
+    if (value !== me.state.channel) log(me, `${by} moves it to the channel ${value}.`, true);
+    me.state.channel = value;
+    return value;
   },
 
   /** @type {(me: SiteMe) => void} */
@@ -282,9 +285,12 @@ export const Crash = {
     if (state.frames.length === 0) Object.assign(state, { kind: crashes[0].kind, frames: crashes[0].frames });
   },
 
-  /** @type {(me: Ringfort.Me<Hub.Crash>, version: string) => void} */
-  setFixedIn(me, version) {
-    if (me.state.sites.length > 0) me.state.fixedIn = version;
+  /** @type {(me: Ringfort.Me<Hub.Crash>, change: Edit) => string} Returns the other value after a conflict. */
+  setFixedIn(me, { value, shown }) {
+    if (isStale(shown, me.state.fixedIn)) return me.state.fixedIn;
+
+    if (me.state.sites.length > 0) me.state.fixedIn = value;
+    return value;
   },
 };
 
@@ -643,6 +649,16 @@ const readJson = (request) => request.json().catch(() => null);
 const refuse = (status, detail, field) => Response.json({ detail, field }, { status });
 const done = () => new Response(null, { status: 204 });
 
+/** @typedef {{ value: string, shown: unknown }} Edit `shown` is the value that a form has shown. A program may omit it. */
+/** @type {(shown: unknown, current: string) => boolean} */
+const isStale = (shown, current) => typeof shown === "string" && shown !== current;
+
+/** @type {(field: string, current: string) => Response} */
+function refuseStale(field, current) {
+  const detail = `Somebody has changed this to ${current || "nothing"} meanwhile. Send it again to replace that.`;
+  return Response.json({ detail, field, current }, { status: 409 });
+}
+
 /** @type {(ctx: Ringfort.Context, escapedKey: string) => Promise<void>} */
 async function deleteBundle(ctx, escapedKey) {
   const response = await ctx.request("DELETE", `/v1/files/inbox/${escapedKey}`);
@@ -817,14 +833,17 @@ const STAFF_ROUTES = {
   },
 
   async "PUT sites/*/channel"(ctx, { name, request, by }) {
-    const channel = (await readJson(request))?.channel;
+    const { channel, shown } = (await readJson(request)) ?? {};
     const { names, entries } = await readChannels(ctx);
     if (channel !== "stable" && !names.includes(channel))
       return refuse(422, "The document channels has no such channel.", "channel");
 
+    const current = await ctx.call("Site", name, "setChannel", { value: channel, shown, by });
+    if (current !== channel) return refuseStale("channel", current);
+
     const kept = entries.filter((entry) => entry.channel === channel).map(({ id }) => id);
     await endTrialsOf(ctx, name, kept);
-    return ctx.call("Site", name, "setChannel", { channel, by }).then(done);
+    return done();
   },
 
   async "DELETE sites/*"(ctx, { name }) {
@@ -867,11 +886,13 @@ const STAFF_ROUTES = {
   },
 
   async "PUT crashes/*/fixed-in"(ctx, { name, request }) {
-    const version = (await readJson(request))?.version;
+    const { version, shown } = (await readJson(request)) ?? {};
     const isValid =
       version === "" || (typeof version === "string" && VERSION.test(version) && compare(version, version) === 0);
     if (!isValid) return refuse(422, "Give a version such as 1.2.0, or none.", "version");
-    return ctx.call("Crash", name, "setFixedIn", version).then(done);
+
+    const current = await ctx.call("Crash", name, "setFixedIn", { value: version, shown });
+    return current === version ? done() : refuseStale("version", current);
   },
 
   async "GET offers"(ctx) {

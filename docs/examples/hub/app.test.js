@@ -219,6 +219,7 @@ export default {
       ["POST", "sites/north/request", { reason: " " }, "reason", "Give the customer a reason."],
       ["POST", "sites/north/request", { reason: "ü".repeat(501) }, "reason", "1002 bytes"],
       ["PUT", "sites/north/channel", { channel: "pilot" }, "channel", "no such channel"],
+      ["PUT", `crashes/${CRASH.fingerprint}/fixed-in`, { version: "1.2.0", shown: "1.1.0" }, "version", "to nothing"],
       ["PUT", `crashes/${CRASH.fingerprint}/fixed-in`, { version: "spring" }, "version", "such as 1.2.0"],
       ["POST", "import", {}, "file", "no summary"],
       ["POST", "import?site=a/b", summary("1.0.0"), "site", "letters, digits"],
@@ -419,7 +420,9 @@ export default {
     t.equal(await release({ target: "arm" }), undefined);
     t.equal((await call(t, "GET", "/app/offers")).problems.length, 2);
 
-    t.equal(await call(t, "PUT", "/app/sites/north/channel", { channel: "pilot" }), 204);
+    t.equal(await call(t, "PUT", "/app/sites/north/channel", { channel: "pilot", shown: "stable" }), 204);
+    const stale = { method: "PUT", body: { channel: "stable", shown: "stable" } };
+    t.equal((await (await t.fetch("/app/sites/north/channel", stale)).json()).current, "pilot");
     t.equal(await release({}), files[2]);
   },
 

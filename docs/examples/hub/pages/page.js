@@ -38,10 +38,12 @@ class Refusal extends Error {
   /**
    * @param {string} message
    * @param {string} [field] The name of the field that has caused it.
+   * @param {string} [current] The field's value, if somebody else has changed it.
    */
-  constructor(message, field) {
+  constructor(message, field, current) {
     super(message);
     this.field = field;
+    this.current = current;
   }
 }
 
@@ -61,7 +63,9 @@ async function call(method, path, body) {
     throw new Error("Your session has ended. Sign in again in another tab, and this one keeps your input.");
   }
   if (response.status === 204) return null;
-  if (!response.ok || !json) throw new Refusal(json?.detail ?? `The hub answers ${response.status}.`, json?.field);
+  if (!response.ok || !json) {
+    throw new Refusal(json?.detail ?? `The hub answers ${response.status}.`, json?.field, json?.current);
+  }
   return json;
 }
 
@@ -139,8 +143,14 @@ async function send(form, submit) {
   }
 }
 
+/** @type {(value: string) => HTMLElement} Lets the hub refuse a form over somebody else's newer change. */
+const shownValue = (value) => element("input", { type: "hidden", name: "shown", value });
+
 /** @type {(form: HTMLFormElement, error: Refusal) => void} */
 function showError(form, error) {
+  // The user now sees the other change, so the next submission replaces it.
+  if (error.current !== undefined) form.querySelector("[name=shown]")?.setAttribute("value", error.current);
+
   const message = element("p", { class: "message bad", role: "alert" }, error.message);
   const control = form.elements.namedItem(error.field ?? "");
   if (control instanceof HTMLElement) {
@@ -298,6 +308,7 @@ async function sitePage(name) {
       "Move",
       (values) => call("PUT", `${path}/channel`, JSON.stringify(values)),
       element("label", {}, "Move to the channel ", element("select", { name: "channel" }, ...options)),
+      shownValue(site.channel),
     ),
     element("h2", {}, "Bundles"),
     ...bundlesOf(path, site, bundles),
@@ -360,8 +371,8 @@ async function crashesPage() {
 
   const rows = crashes.map(([fingerprint, crash]) => {
     const links = crash.sites.slice(0, SITES_SHOWN_MAX).map(([name]) => siteLink(name));
-    const setFixedIn = (/** @type {Record<string, any>} */ { version }) =>
-      call("PUT", `crashes/${fingerprint}/fixed-in`, JSON.stringify({ version: version.trim() }));
+    const setFixedIn = (/** @type {Record<string, any>} */ { version, shown }) =>
+      call("PUT", `crashes/${fingerprint}/fixed-in`, JSON.stringify({ version: version.trim(), shown }));
     const cells = [
       element(
         "pre",
@@ -380,6 +391,7 @@ async function crashesPage() {
         "Save",
         setFixedIn,
         element("input", { name: "version", value: crash.fixedIn, "aria-label": "Fixed in version" }),
+        shownValue(crash.fixedIn),
       ),
     ];
     return { key: fingerprint, cells };
