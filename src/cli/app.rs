@@ -235,8 +235,10 @@ fn print_status(status: AppStatus) {
     };
 
     output::line(format_args!("{name} {} is in force, deployed at {}", current.version, current.at));
-    if let Some(at) = &status.on_trial_until {
-        output::line(format_args!("It is rolled back by itself if it fails before {at}"));
+    match &status.on_trial_until {
+        Some(at) => output::line(format_args!("It is rolled back by itself if it fails before {at}")),
+        None if !earlier.is_empty() => output::line("It is not rolled back by itself"),
+        None => {}
     }
     if let Some(url) = status.pages.as_ref().and_then(|pages| pages.url.as_ref()) {
         output::line(format_args!("Its pages are at {url}"));

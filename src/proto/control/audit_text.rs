@@ -223,6 +223,10 @@ impl Change {
 fn describe_bucket(name: &str, definition: &Definition) -> String {
     let Definition { kind, n, r, w, ttl_ms, class } = *definition;
     let copies = if n == 1 { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
+    if kind == Kind::Queue {
+        return format!("defines queue `{name}`: {copies}");
+    }
+
     let order = match kind {
         Kind::Lww => "the later of two writes stays",
         Kind::Siblings => "two writes at once are both kept",

@@ -67,12 +67,14 @@ async fn a_mail_that_is_refused_for_good_is_given_up_and_shown_although_a_later_
     assert_eq!(site.mails("bundle")[0]["helo"].as_str(), Some(host_name().as_str()));
     eventually("the alarm", async || node.status().await["alarms"].to_string().contains("mail_failing").then_some(()))
         .await;
-    let page = call(&node.client("t", &["admin"]).await, "GET", "/support", &[], "").await;
-    assert!(
-        page.text().contains("No such mailbox") && page.text().contains("mails diagnostics bundle"),
-        "{}",
-        page.text()
-    );
+
+    let admin = node.client("t", &["admin"]).await;
+    let page = eventually("the history", async || {
+        let page = call(&admin, "GET", "/support?done=sent", &[], "").await.text().to_owned();
+        page.contains("fails to mail diagnostics bundle").then_some(page)
+    })
+    .await;
+    assert!(page.contains("No such mailbox") && !page.contains("on its way"), "{page}");
 }
 
 #[tokio::test]
