@@ -34,6 +34,7 @@ use ringfort_runtime::stopping::Stopping;
 pub mod audit;
 pub mod certificate;
 pub mod departure;
+pub mod form_results;
 pub mod hasher;
 pub mod operators;
 pub mod refusals;

@@ -21,9 +21,15 @@ const PARAMETERS: &[Parameter] = &[
     parameter::query("search", "A part of the id, in any case", ParameterType::KEY, "meter-7"),
     parameter::query(
         "only",
-        "Which devices; `active` means a request in the last 15 minutes",
+        "Which devices",
         ParameterType::OneOf(&["all", "active", "quiet", "alarm", "refused", "blocked"]),
         "quiet",
+    ),
+    parameter::query(
+        "within",
+        "How long a device is active after a request, from 15m (the default) to 180d; `counts` keep the default",
+        ParameterType::DURATION,
+        "2h",
     ),
     parameter::query("after", "`next` from the previous page", ParameterType::KEY, "meter-7"),
     parameter::query("limit", "The size of a page; default 100", ParameterType::UpTo(PAGE_SIZE_MAX), "100"),

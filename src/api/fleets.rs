@@ -73,6 +73,13 @@ pub(crate) fn routes() -> Routes {
                     describe_read::<DeviceDetails>("The device's state, alarms and keys; any valid id works")
                         .with_responses(&[(422, "The device id is invalid", Content::Problem)])
                 }),
+            Route::delete(
+                "/v1/fleets/{name}/devices/{id}",
+                Need::Admin,
+                "Remove a device from the list until its next request",
+                forget_device,
+            )
+            .described(describe::removal),
         ],
         in_path: vec![
             parameter::path("name", "The fleet", ParameterType::BUCKET_NAME, "meters"),
@@ -156,6 +163,15 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
     let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
     node.devices.complete(std::slice::from_mut(&mut contact)).await;
     Ok(Json(DeviceDetails { device, contact: Some(contact), unanswered }))
+}
+
+async fn forget_device(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.devices.forget(&caller, &fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 fn describe_read<T: JsonSchema>(meaning: &'static str) -> OperationSpec {

@@ -26,12 +26,13 @@ use ringfort_net::call::Endpoint;
 use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
 use ringfort_proto::log::sink::SinkCommand;
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::answer;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
@@ -87,6 +88,9 @@ pub struct ApplyOptions {
     /// Whether the new version is rolled back automatically if it fails.
     pub rolls_back: bool,
 }
+
+/// Enough for the largest package at 5 Mbit/s. A node that has just frozen delays a deployment by as much.
+const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
     control: Arc<Control>,
@@ -148,14 +152,26 @@ impl Deployments {
         })
     }
 
-    pub fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
-        let planned = self.planned.lock().clone().filter(|(planned, _)| planned == sha256);
-        Ok(planned
-            .ok_or_else(|| {
-                Reason::Conflict
-                    .because("this machine no longer has that package; upload it, or check its offer, again")
-            })?
-            .1)
+    /// The package of a plan. Behind a load balancer, another node may have made the plan.
+    pub async fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
+        if let Some(bytes) = self.planned_here(sha256) {
+            return Ok(bytes);
+        }
+
+        let request = Question::PlannedPackage(sha256.to_owned());
+        let (answers, _) = self.cluster.ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None }).await;
+        let found = answers.into_iter().flatten().find_map(|text| codec::from_base64(&text));
+        let why = "no machine that responds still has that package; upload it, or check its offer, again";
+        Ok(found.ok_or_else(|| Reason::Conflict.because(why))?.into())
+    }
+
+    /// Responds to [`Question::PlannedPackage`] with base64 text, or with null.
+    pub fn handle_package_request(&self, sha256: &str) -> DiagnosisResponse {
+        answer(&self.planned_here(sha256).map(|bytes| codec::base64(&bytes)))
+    }
+
+    fn planned_here(&self, sha256: &str) -> Option<Bytes> {
+        self.planned.lock().clone().filter(|(planned, _)| planned == sha256).map(|(_, bytes)| bytes)
     }
 
     /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node that has not.

@@ -10,11 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::objects::Objects;
 use ringfort_base::{schema, time};
-use ringfort_features::fleets::last_seen::table::{self, Contact, Refusal};
+use ringfort_features::fleets::last_seen::table::{self, ACTIVE_S, Contact, Refusal};
 use ringfort_features::fleets::last_seen::{self, DeviceCounts, FOUND_MAX, LastSeen};
 use ringfort_features::presence::Presence;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::difference::private;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -43,6 +48,8 @@ pub struct DeviceQuery {
     /// A part of the id.
     pub text: String,
     pub filter: Filter,
+    /// How long a device is active after a request, if that is not the default. It is never shorter.
+    pub active_s: Option<u32>,
     pub after: String,
     pub limit: usize,
 }
@@ -130,7 +137,24 @@ impl Devices {
     /// One device without its alarms and presence, and the machines that did not respond.
     pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
         let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
-        (self.row(id, Some(fleet), contacts.get(id).and_then(|it| it.get(fleet)).copied()), unanswered)
+        (self.row(id, Some(fleet), contacts.get(id).and_then(|it| it.get(fleet)).copied(), ACTIVE_S), unanswered)
+    }
+
+    /// Removes a device from the list, until its next request. Its data, its token and a block stay.
+    pub async fn forget(&self, caller: &Caller, fleet: &str, id: &str) -> Result<(), NodeError> {
+        self.control.catch_up_if_possible().await;
+        self.control.state().fleet(fleet)?;
+        let (row, unanswered) = self.get(fleet, id).await;
+        // A machine that is down would list the device again when it returns.
+        require_all(&unanswered)?;
+        if row.last_contact.is_none() {
+            return Err(NodeError::NotFound { what: "listed device", name: id.to_owned() });
+        }
+
+        let text = format!("removes device {} of fleet `{fleet}` from the list", private(id));
+        self.control.require_level(caller, Level::FOUR).await?;
+        self.control.record_audit(caller, AuditAction::DeleteData.on(ResourceKind::Fleet, fleet), text).await?;
+        require_all(&self.last_seen.forget(fleet, id).await)
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
@@ -139,7 +163,12 @@ impl Devices {
             fleet: query.fleet.clone(),
             text: query.text.clone(),
             after: query.after.clone(),
-            is_active: matches!(query.filter, Filter::Active | Filter::Quiet).then_some(query.filter == Filter::Active),
+            // The nodes know only the default period. Their candidates must include all matches of a longer one.
+            is_active: match query.filter {
+                Filter::Quiet => Some(false),
+                Filter::Active if query.active_s.is_none() => Some(true),
+                Filter::All | Filter::Active | Filter::Alarm | Filter::Refused | Filter::Blocked => None,
+            },
             only_refused: query.filter == Filter::Refused,
         };
 
@@ -150,7 +179,7 @@ impl Devices {
             list.add_unanswered(unanswered);
 
             for id in &ids {
-                let rows = self.matching_rows(query.filter, &search, id, &contacts.remove(id).unwrap_or_default());
+                let rows = self.matching_rows(query, id, &contacts.remove(id).unwrap_or_default());
                 if !rows.is_empty() && list.devices.len() >= query.limit {
                     return Ok(DeviceList { next: Some(search.after), ..list });
                 }
@@ -197,41 +226,39 @@ impl Devices {
         }
     }
 
-    fn matching_rows(
-        &self,
-        filter: Filter,
-        search: &DeviceSearch,
-        id: &str,
-        by_fleet: &BTreeMap<String, Contact>,
-    ) -> Vec<DeviceRow> {
-        if filter == Filter::Alarm && by_fleet.is_empty() && search.fleet.is_none() {
-            return vec![self.row(id, None, None)];
+    fn matching_rows(&self, query: &DeviceQuery, id: &str, by_fleet: &BTreeMap<String, Contact>) -> Vec<DeviceRow> {
+        let active_s = query.active_s.unwrap_or(ACTIVE_S);
+        if query.filter == Filter::Alarm && by_fleet.is_empty() && query.fleet.is_none() {
+            return vec![self.row(id, None, None, active_s)];
         }
 
         let now_s = self.last_seen.now_s();
         let mut rows = Vec::new();
         for (name, fleet) in self.control.state().sections.fleets.iter() {
             let contact = by_fleet.get(name).copied();
-            let matches = if filter == Filter::Blocked {
-                fleet.blocked.contains(id)
-            } else {
-                contact.is_some_and(|it| last_seen::contact_matches(search, it, now_s))
+            let matches = match (query.filter, contact) {
+                (Filter::Blocked, _) => fleet.blocked.contains(id),
+                (_, None) => false,
+                (Filter::All | Filter::Alarm, Some(_)) => true,
+                (Filter::Active, Some(contact)) => table::is_within(active_s, contact.admitted_at_s(), now_s),
+                (Filter::Quiet, Some(contact)) => !table::is_within(active_s, contact.at_s, now_s),
+                (Filter::Refused, Some(contact)) => contact.refusal.is_some(),
             };
-            if matches && search.fleet.as_ref().is_none_or(|only| only == name) {
-                rows.push(self.row(id, Some(name), contact));
+            if matches && query.fleet.as_ref().is_none_or(|only| only == name) {
+                rows.push(self.row(id, Some(name), contact, active_s));
             }
         }
         rows
     }
 
-    fn row(&self, id: &str, fleet: Option<&str>, contact: Option<Contact>) -> DeviceRow {
+    fn row(&self, id: &str, fleet: Option<&str>, contact: Option<Contact>, active_s: u32) -> DeviceRow {
         let is_blocked =
             fleet.is_some_and(|name| self.control.state().fleet(name).is_ok_and(|it| it.blocked.contains(id)));
         let state = match contact {
             _ if is_blocked => "blocked",
             None => "not_seen",
             Some(Contact { refusal: Some(Refusal::Token), .. }) => "token_refused",
-            Some(Contact { at_s, .. }) if !table::is_active(at_s, self.last_seen.now_s()) => "quiet",
+            Some(Contact { at_s, .. }) if !table::is_within(active_s, at_s, self.last_seen.now_s()) => "quiet",
             // It was unblocked since, and has not come back yet.
             Some(Contact { refusal: Some(Refusal::Blocked), .. }) => "quiet",
             Some(Contact { refusal: Some(Refusal::RateLimit), .. }) => "rate_limited",
@@ -271,6 +298,12 @@ impl Devices {
         }
         Ok(())
     }
+}
+
+fn require_all(unanswered: &[Unanswered]) -> Result<(), NodeError> {
+    let Some(silent) = unanswered.first() else { return Ok(()) };
+    let machine = format!("machine `{}`", silent.machine);
+    Err(NodeError::PeerUnavailable { machine, why: "it may list the device too" })
 }
 
 impl DeviceList {

@@ -22,6 +22,13 @@ pub enum DeviceCommand {
         /// The device
         id: String,
     },
+    /// Remove a retired device from the list; its data and its token stay
+    Rm {
+        /// The fleet
+        fleet: String,
+        /// The device
+        id: String,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -32,9 +39,12 @@ pub struct ListArguments {
     /// Only ids that contain this text
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
-    /// Only these; active means a request in the last 15 minutes
+    /// Only the devices in this state
     #[arg(long, value_parser = PossibleValuesParser::new(Filter::ALL.map(Filter::name)))]
     only: Option<String>,
+    /// How long a device is active after a request [default: 15m]
+    #[arg(long, value_name = "DURATION")]
+    within: Option<String>,
     /// Continue after this id
     #[arg(long, value_name = "ID")]
     after: Option<String>,
@@ -49,13 +59,19 @@ pub async fn run(command: &DeviceCommand, client: impl Fn() -> Result<Client, Fa
         DeviceCommand::Show { fleet, id } => {
             fleets::run(&FleetCommand::Device { name: fleet.clone(), id: id.clone() }, client, as_json).await
         }
+        DeviceCommand::Rm { fleet, id } => {
+            let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
+            client()?.ask(Method::DELETE, &format!("/v1/fleets/{fleet}/devices/{escaped_id}")).await?;
+            output::note(format_args!("{id} is off the list until its next request"));
+            Ok(())
+        }
     }
 }
 
 async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
-    let ListArguments { fleet, search, only, after, limit } = arguments;
+    let ListArguments { fleet, search, only, within, after, limit } = arguments;
     let mut path = format!("/v1/devices?limit={limit}");
-    for (name, value) in [("fleet", fleet), ("search", search), ("only", only), ("after", after)] {
+    for (name, value) in [("fleet", fleet), ("search", search), ("only", only), ("within", within), ("after", after)] {
         path.extend(value.as_ref().map(|value| format!("&{name}={}", escape(value.as_bytes()))));
     }
 

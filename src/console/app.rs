@@ -188,7 +188,8 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
             }
 
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
-            deployments.apply(&visit.caller, deployments.planned_package(form.text("sha256"))?, options).await.map(Some)
+            let package = deployments.planned_package(form.text("sha256")).await?;
+            deployments.apply(&visit.caller, package, options).await.map(Some)
         }
         "start" => deployments.start(&visit.caller, !form.text("accept_overwrite").is_empty()).await.map(|_| None),
         "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),

@@ -1,5 +1,7 @@
 //! `/devices`: one searchable list of the devices of all fleets.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use askama::filters::HtmlSafe;
 use axum::extract::State;
@@ -10,6 +12,7 @@ use crate::{data, show};
 use ringfort_apps::devices::{DeviceList, DeviceQuery, DeviceRow, Filter};
 use ringfort_base::units;
 use ringfort_features::fleets::last_seen::DeviceCounts;
+use ringfort_features::fleets::last_seen::table::ACTIVE_S;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -25,6 +28,7 @@ struct DevicesPage {
     query: DeviceQuery,
     fleets: Vec<String>,
     list: DeviceList,
+    done: &'static str,
 }
 
 #[derive(Template)]
@@ -41,11 +45,19 @@ pub fn table<'a>(page: &'a Page, list: &'a DeviceList) -> DeviceTable<'a> {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query =
-        ringfort_http::devices::parse(&Query::parse(&uri, &["fleet", "search", "only", "after"])?, ROWS_PER_PAGE)?;
+    let parameters = Query::parse(&uri, &["fleet", "search", "only", "within", "after", "done"])?;
+    let query = ringfort_http::devices::parse(&parameters, ROWS_PER_PAGE)?;
+    let done = page::done_of(&parameters, &[("removed", "The device is off the list until its next request.")])?;
+
     let list = node.devices.list(&query).await?;
     let fleets = node.control.state().sections.fleets.keys().cloned().collect();
-    page::render(&DevicesPage { page: Page::new(&node, &visit, Section::Devices, "Devices"), query, fleets, list })
+    page::render(&DevicesPage {
+        page: Page::new(&node, &visit, Section::Devices, "Devices"),
+        query,
+        fleets,
+        list,
+        done,
+    })
 }
 
 /// One of the counts. An estimate keeps only two digits.
@@ -78,7 +90,17 @@ impl DevicesPage {
     fn url(&self, filter: Filter, after: &str) -> String {
         let [fleet, text, after] =
             [self.query.fleet.as_deref().unwrap_or_default(), &self.query.text, after].map(show::escaped);
-        format!("{PATH}?fleet={fleet}&search={text}&only={}&after={after}", filter.name())
+        let within = self.query.active_s.map(|seconds| format!("&within={seconds}s")).unwrap_or_default();
+        format!("{PATH}?fleet={fleet}&search={text}&only={}{within}&after={after}", filter.name())
+    }
+
+    fn active_s(&self) -> u32 {
+        self.query.active_s.unwrap_or(ACTIVE_S)
+    }
+
+    /// The choices for how long a device is active, with one that only the URL names.
+    fn periods_s(&self) -> BTreeSet<u32> {
+        BTreeSet::from([ACTIVE_S, 2 * 3600, 2 * 24 * 3600, 30 * 24 * 3600, self.active_s()])
     }
 
     /// The label and URL of each filter, and whether it is the chosen one.

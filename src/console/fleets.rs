@@ -174,9 +174,14 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 }
 
 /// `POST /fleets/{name}/device`: blocks it, or lets it in again.
-pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change_device(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let id = form.text("id");
+    if form.text("do") == "remove" {
+        node.devices.forget(&visit.caller, &name, id).await?;
+        return Ok(page::see_other(&format!("{}?done=removed", crate::devices::PATH)));
+    }
+
     let done = if form.text("do") == "unblock" { "unblock" } else { "block" };
     node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
     Ok(page::see_other(&format!("{}&done={done}", devices::url(&name, id))))

@@ -197,7 +197,7 @@ fn routes() -> Vec<Route> {
         Route::post(fleets::ONE, Need::Admin, "Change a fleet", fleets::change),
         Route::post(fleets::REMOVE, Need::Admin, "Remove a fleet", fleets::remove),
         Route::get(fleets::DEVICE, Need::ReadData, "One device", fleets::device::show),
-        Route::post(fleets::DEVICE, Need::Admin, "Block a device, or unblock it", fleets::block),
+        Route::post(fleets::DEVICE, Need::Admin, "Block, unblock or remove a device", fleets::change_device),
         Route::get(app::PAGE, Need::Observe, "The app", app::show),
         Route::get(app::LOG, Need::Data, "The app's log", app::log::show),
         Route::get(app::objects::PAGE, Need::Data, "An object of the app", app::objects::show),

@@ -17,8 +17,7 @@ use axum::response::{Html, IntoResponse, Response};
 use crate::data::imports::Imports;
 use crate::dispatch::{self, Dispatcher, Visitor};
 use crate::form::controls::PageForm;
-use crate::form::results::Results;
-use crate::form::{self, Form, refill, stale};
+use crate::form::{self, Form, refill, results, stale};
 use crate::html::{self, Document};
 use crate::page::{self, Answer, Refused, Snapshot, Visit};
 use crate::settings::shared;
@@ -35,7 +34,6 @@ const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "
 pub struct Responder {
     node: Node,
     pub dispatcher: Dispatcher,
-    results: Results,
 }
 
 /// A request, as the form that has sent it.
@@ -64,13 +62,12 @@ pub async fn middleware(State(responder): State<Arc<Responder>>, request: Reques
 
 impl Responder {
     pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
-        let results = Results::new(node.cluster.who.node);
-        Self { node: node.clone(), dispatcher: Dispatcher::new(node, imports), results }
+        Self { node: node.clone(), dispatcher: Dispatcher::new(node, imports) }
     }
 
     async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> Answer {
-        if let Some(result) = self.results.take(&visitor.visit.caller, &parts.uri) {
-            return result;
+        if let Some(result) = results::parse_url(&parts.uri) {
+            return results::show(&self.node, &visitor.visit.caller, result).await;
         }
 
         let uri = parts.uri.clone();
@@ -127,7 +124,7 @@ impl Responder {
             Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
                 let page = complete(&dispatch::read_html(response.into_body()).await?, &visit)?;
-                self.results.store(&visit.caller, &visit.here, page)
+                results::redirect_to(&self.node, &visit, page)
             }
             None => complete_response(response, &visit).await,
         }

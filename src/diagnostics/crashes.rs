@@ -23,7 +23,7 @@ use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
 use ringfort_cluster::last_words::Ends;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::repeats::RepeatCounter;
-use ringfort_observe::crash::{CrashId, Disk, Kind, Report, Short};
+use ringfort_observe::crash::{CrashId, Disk, Kind, Report};
 use ringfort_observe::event::Event;
 use ringfort_observe::{crash, event};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -104,8 +104,6 @@ pub struct CrashReports {
     timeline: Arc<Timeline>,
     /// The reports of the app whose failures can still repeat.
     followed: Mutex<BTreeMap<CrashId, Followed>>,
-    /// The other machines' recent crashes, and when they were requested.
-    remote_crashes: Mutex<Option<(Instant, Vec<Short>)>>,
 }
 
 impl CrashReports {
@@ -119,7 +117,6 @@ impl CrashReports {
             ends,
             timeline,
             followed: Mutex::default(),
-            remote_crashes: Mutex::default(),
         }
     }
 

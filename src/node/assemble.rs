@@ -4,6 +4,7 @@ use crate::open::{NodeOpenError, NodeOptions};
 use crate::{Node, Parts};
 use ringfort_admin::access::certificate::Certificates;
 use ringfort_admin::access::certificate::uploaded::Uploads;
+use ringfort_admin::access::form_results::FormResults;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
@@ -418,6 +419,7 @@ pub(crate) fn assemble(
         ends,
         membership,
         ring,
+        form_results: FormResults::new(runtime),
         refusals,
         updates,
         availability,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ringfort_admin::access::Access;
 use ringfort_admin::access::certificate::Certificates;
 use ringfort_admin::access::certificate::uploaded::Uploads;
+use ringfort_admin::access::form_results::FormResults;
 use ringfort_admin::access::operators::IdentityFiles;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::session::sign_on::SignOn;
@@ -173,6 +174,7 @@ pub struct Parts {
     pub certificates: Arc<Certificates>,
     pub uploads: Uploads,
     identity_files: Arc<IdentityFiles>,
+    pub form_results: FormResults,
     pub refusals: Arc<Refusals>,
     pub updates: Arc<Updates>,
 

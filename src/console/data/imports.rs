@@ -20,6 +20,7 @@ use ringfort_base::time;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::table;
 use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
@@ -111,7 +112,8 @@ impl Imports {
     pub async fn begin(&self, bucket: &str, file: &str, import: Import) -> String {
         let job = {
             let mut jobs = self.0.lock();
-            let id = jobs.back().map_or(1, |last| last.id + 1);
+            // A counter would name another import on another machine, or after a restart.
+            let id = draw();
             let bucket = bucket.to_owned();
             let file = file.to_owned();
             let job = Arc::new(Job { id, bucket, file, begun: time::mono(), state: Mutex::default() });

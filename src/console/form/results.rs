@@ -1,92 +1,41 @@
-//! Keeps the page that answers a form, such as a new token's secret, until the browser has followed the redirect to it.
-//! A reload then repeats nothing, and shows the form's own page.
-
-use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+//! Redirects a form to the page that answers it, such as a new token's secret. A reload then repeats nothing, and shows
+//! the form's own page.
 
 use axum::http::{StatusCode, Uri};
-use axum::response::{Html, IntoResponse, Response};
-use parking_lot::Mutex;
+use axum::response::{Html, IntoResponse};
 
-use crate::form::Form;
-use crate::page::{self, Answer};
-use ringfort_base::id::NodeId;
-use ringfort_base::{codec, rng, time};
+use crate::page::{self, Answer, Visit};
 use ringfort_http::problem::Problem;
+use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::error::NodeError;
 
-/// A browser follows a redirect at once, and a result may hold a secret.
-const LIFETIME: Duration = Duration::from_secs(60);
-const RESULTS_MAX: usize = 64;
-/// A balancer may send the browser to another machine, which redirects it again. Browsers follow 20 redirects.
-const REDIRECTS_MAX: u32 = 15;
-
-/// Comes last in a URL, before `redirects`.
+/// Comes last in a URL.
 const PARAMETER: &str = "result=";
 
-pub struct Results {
-    me: NodeId,
-    waiting: Mutex<VecDeque<Stored>>,
+/// Returns the redirect to the result, which stands in for the page of the visit.
+pub fn redirect_to(node: &Node, visit: &Visit, html: String) -> Answer {
+    let id = node.form_results.store(&visit.caller.name, html)?;
+    let separator = if visit.here.contains('?') { '&' } else { '?' };
+    Ok(page::see_other(&format!("{}{separator}{PARAMETER}{id}", visit.here)))
 }
 
-struct Stored {
-    id: String,
-    caller: Caller,
-    html: String,
-    at: Instant,
+/// The page and the id of the result that a URL names.
+pub fn parse_url(uri: &Uri) -> Option<(&str, &str)> {
+    let (before, id) = uri.path_and_query()?.as_str().rsplit_once(PARAMETER)?;
+    Some((before.strip_suffix(['?', '&'])?, id))
 }
 
-impl Results {
-    pub fn new(me: NodeId) -> Self {
-        Self { me, waiting: Mutex::default() }
-    }
-
-    /// Returns the redirect to the result, which stands in for the page at `page`.
-    pub fn store(&self, caller: &Caller, page: &str, html: String) -> Answer {
-        let random = rng::array::<16>().map_err(|source| NodeError::Io { doing: "keeping a result", source })?;
-        let id = format!("{}-{}", self.me, codec::hex(&random));
-        let redirect = page::see_other(&url(page, &id));
-
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|stored| stored.at.elapsed() < LIFETIME);
-        if waiting.len() == RESULTS_MAX {
-            waiting.pop_front();
+/// Shows a result once, and afterwards redirects to its page.
+pub async fn show(node: &Node, caller: &Caller, (page, id): (&str, &str)) -> Answer {
+    match node.form_results.take(&caller.name, id).await {
+        Ok(Some(html)) => Ok(Html(html).into_response()),
+        Ok(None) => Ok(page::see_other(page)),
+        Err(why) => {
+            let detail = format!(
+                "the form was accepted, but the machine that has its result does not respond ({why}); reload this page \
+                 within a minute"
+            );
+            Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", detail).into())
         }
-        waiting.push_back(Stored { id, caller: caller.clone(), html, at: time::mono() });
-        Ok(redirect)
     }
-
-    /// The response to a URL that names a result. A result is shown once.
-    pub fn take(&self, caller: &Caller, uri: &Uri) -> Option<Answer> {
-        let target = uri.path_and_query()?.as_str();
-        let (before, _) = target.rsplit_once(PARAMETER)?;
-        let page = before.strip_suffix(['?', '&'])?;
-        let parameters = Form::parse(target.get(before.len()..)?).ok()?;
-        let id = parameters.text("result");
-
-        if id.split('-').next() != Some(&self.me.to_string()) {
-            return Some(redirect_again(page, id, parameters.text("redirects").parse().unwrap_or(0)));
-        }
-
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|stored| stored.at.elapsed() < LIFETIME);
-        let is_own = |stored: &Stored| stored.id == id && stored.caller.name == caller.name;
-        let stored = waiting.iter().position(is_own).and_then(|position| waiting.remove(position));
-        Some(Ok(stored.map_or_else(|| page::see_other(page), |stored| Html(stored.html).into_response())))
-    }
-}
-
-fn url(page: &str, id: &str) -> String {
-    format!("{page}{}{PARAMETER}{id}", if page.contains('?') { '&' } else { '?' })
-}
-
-fn redirect_again(page: &str, id: &str, redirects: u32) -> Result<Response, page::Refused> {
-    if redirects >= REDIRECTS_MAX {
-        let detail = "the form was accepted by another machine, which has its result; open the console at one \
-                      machine's address, or let the load balancer keep a browser on one machine";
-        return Err(Problem::new(StatusCode::NOT_FOUND, "not_found", detail).into());
-    }
-    let id = crate::show::escaped(id);
-    Ok(page::see_other(&format!("{}&redirects={}", url(page, &id), redirects + 1)))
 }

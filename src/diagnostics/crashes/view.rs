@@ -1,7 +1,6 @@
 //! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not answer.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,8 +11,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_COPIES;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
 use ringfort_proto::diagnostics::search::CrashSearch;
+use ringfort_runtime::cluster::questions::ASK_WITHIN;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -83,33 +83,24 @@ impl CrashReports {
         let until_ms = WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
         let query = CrashQuery { since_ms: Some(since_ms), until_ms: Some(until_ms), ..CrashQuery::default() };
 
-        let (files, doing) = (self.crash_files(), "listing crash reports");
-        let list = move || files.made_since(since_ms).map_err(|source| NodeError::Io { doing, source });
-        let listed = worker::block(doing, list).await;
-        let mut reports =
-            listed.inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash")).unwrap_or_default();
-
+        let own = self.local_reports_since(since_ms);
         // In a small cluster each machine has a copy of every report.
-        if self.control.node_names().len() > CRASH_COPIES + 1 {
-            reports.extend(self.remote_crashes(&query).await);
-        }
+        let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
+            self.cluster.ask_all(Question::CrashesSince(since_ms), ASK_WITHIN, own).await.0.concat()
+        } else {
+            own.await
+        };
 
         // Times in RFC 3339 and UTC sort as text.
         reports.into_iter().filter(|it| it.fatal && query.takes(it)).max_by(|one, other| one.at.cmp(&other.at))
     }
 
-    /// Cached, because every machine reads all its reports to answer, and each scrape of the metrics needs them.
-    async fn remote_crashes(&self, query: &CrashQuery) -> Vec<Short> {
-        const CACHE_TTL: Duration = Duration::from_mins(2);
-
-        let cached = self.remote_crashes.lock().clone();
-        if let Some((_, crashes)) = cached.filter(|(requested, _)| requested.elapsed() < CACHE_TTL) {
-            return crashes;
-        }
-
-        let crashes: Vec<_> = self.matching(query).await.crashes.into_iter().map(|view| view.crash).collect();
-        *self.remote_crashes.lock() = Some((time::mono(), crashes.clone()));
-        crashes
+    /// Reads no older report, so its cost does not grow with the stored ones.
+    pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
+        let (files, doing) = (self.crash_files(), "listing crash reports");
+        let list = move || files.made_since(since_ms).map_err(|source| NodeError::Io { doing, source });
+        let listed = worker::block(doing, list).await;
+        listed.inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash")).unwrap_or_default()
     }
 
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {

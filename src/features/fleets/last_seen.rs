@@ -143,6 +143,17 @@ impl LastSeen {
         }
     }
 
+    /// Removes a device's contact from all nodes, and returns those that did not respond.
+    pub async fn forget(&self, fleet: &str, id: &str) -> Vec<Unanswered> {
+        let request = Question::Devices(DevicesRequest::Forget { fleet: fleet.to_owned(), id: id.to_owned() });
+        self.cluster.ask_all(request, ASK_WITHIN, async { self.forget_locally(fleet, id) }).await.1
+    }
+
+    fn forget_locally(&self, fleet: &str, id: &str) {
+        self.table.lock().remove(fleet, id);
+        self.has_changed.store(true, Ordering::Relaxed);
+    }
+
     pub async fn handle_peer_request(self: &Arc<Self>, request: DevicesRequest) -> DiagnosisResponse {
         match request {
             DevicesRequest::Find(search) => match self.find_locally(search).await {
@@ -151,6 +162,10 @@ impl LastSeen {
             },
             DevicesRequest::Lookup(ids) => answer(&self.lookup_locally(&ids)),
             DevicesRequest::Sample(fleet) => answer(&self.sample_locally(fleet.as_deref())),
+            DevicesRequest::Forget { fleet, id } => {
+                self.forget_locally(&fleet, &id);
+                answer(&())
+            }
         }
     }
 
@@ -342,8 +357,7 @@ pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
     text.is_empty() || id.as_bytes().windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
 }
 
-#[must_use]
-pub fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
+fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
     let has_activity = match search.is_active {
         Some(true) => table::is_active(contact.admitted_at_s(), now_s),
         Some(false) => !table::is_active(contact.at_s, now_s),

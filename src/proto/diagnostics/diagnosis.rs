@@ -111,6 +111,15 @@ pub enum Question {
         name: String,
         offset: u64,
     },
+    /// Takes the page that answers a user's form.
+    FormResult {
+        user: String,
+        id: String,
+    },
+    /// The package with this SHA-256, if it is the last one that the node has planned.
+    PlannedPackage(String),
+    /// Summaries of the crash reports that were made since this wall time.
+    CrashesSince(u64),
 }
 
 /// A request for a node's table of device contacts. Variants are appended, never reordered.
@@ -122,6 +131,8 @@ pub enum DevicesRequest {
     Lookup(Vec<String>),
     /// A sample from which the devices of this fleet, or of all fleets, are counted.
     Sample(Option<String>),
+    /// Removes a device's last contact. The node must understand format level 4.
+    Forget { fleet: String, id: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use crate::cluster::view::{Lane, NotAnswered};
 use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DevicesRequest, DiagnosisRequest, DiagnosisResponse, Question};
 
 /// The timeout for an answer from memory. It is short because a console page waits.
 pub const ASK_WITHIN: Duration = Duration::from_millis(1500);
@@ -36,6 +36,17 @@ pub struct Unanswered {
 
 pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
     serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| DiagnosisResponse::Json(Blob(json.into())))
+}
+
+fn needs_level_four(question: &Question) -> bool {
+    matches!(
+        question,
+        Question::BackupChunk { .. }
+            | Question::FormResult { .. }
+            | Question::PlannedPackage(_)
+            | Question::CrashesSince(_)
+            | Question::Devices(DevicesRequest::Forget { .. })
+    )
 }
 
 /// One node's answer, or why it gave none.
@@ -110,7 +121,7 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        if matches!(question, Question::BackupChunk { .. }) && Level::of(&release) < Level::FOUR {
+        if needs_level_four(&question) && Level::of(&release) < Level::FOUR {
             return Err(format!("it still runs release {release}"));
         }
         match self.diagnose(node, &DiagnosisRequest::Ask(question), within).await {

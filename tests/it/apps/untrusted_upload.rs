@@ -4,16 +4,8 @@ use ringfort::base::{checksum, codec};
 
 use crate::support::api::get;
 use crate::support::apps::{PROBE, Vendor, probe};
-use crate::support::console::{Browser, HTML, SAME_ORIGIN};
-use crate::support::{Reply, call};
-
-async fn upload(browser: &Browser, package: &[u8]) -> Reply {
-    let head = "--boundary\r\nContent-Disposition: form-data; name=\"file\"; filename=\"app.tar.gz\"\r\n\r\n";
-    let body = [head.as_bytes(), package, b"\r\n--boundary--\r\n"].concat();
-    let multipart = ("content-type", "multipart/form-data; boundary=boundary");
-    let headers = [HTML, SAME_ORIGIN, multipart, ("cookie", &browser.cookie)];
-    call(&browser.client, "POST", "/application/plan", &headers, body).await
-}
+use crate::support::call;
+use crate::support::console::Browser;
 
 /// The text of the element that holds the reason.
 fn refusal(page: &str) -> &str {
@@ -28,7 +20,7 @@ async fn the_app_page_gives_the_reason_and_the_running_version_stays() {
     let revision = get(&node.owner(), "app").await["revision"].as_u64().unwrap();
     let package = Vendor::new().pack("2", PROBE);
 
-    let refused = upload(&admin, &package).await;
+    let refused = admin.upload("/application/plan", &package).await;
     let page = refused.text();
     assert_eq!(refused.status, 422, "{page}");
     assert!(refusal(page).contains("does not trust") && refusal(page).contains("update_keys"), "{page}");
@@ -38,7 +30,7 @@ async fn the_app_page_gives_the_reason_and_the_running_version_stays() {
     let sha256 = codec::hex(&checksum::sha256(&[&package]));
     let fields = [("do", "apply"), ("sha256", &sha256), ("revision", &revision.to_string())];
     let applied = admin.post("/application", &fields).await;
-    assert!(refusal(applied.text()).contains("no longer has that package"), "{}", applied.text());
+    assert!(refusal(applied.text()).contains("still has that package"), "{}", applied.text());
 
     assert_eq!(get(&node.owner(), "app").await["revision"], revision);
     assert_eq!(call(&device, "GET", "/app/version", &[], "").await.json(), "1");

@@ -9,8 +9,10 @@ use ringfort::net::client::full_body;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get, three_vote};
+use crate::support::apps::{PROBE, start_cluster};
 use crate::support::cluster::{Cluster, free_ports, stopped};
-use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN};
+use crate::support::console::{Browser, FORM, HTML, PASSWORD, SAME_ORIGIN, follow_result};
+use crate::support::html_forms::submissions;
 use crate::support::servers::Proxy;
 use crate::support::timing::throttle;
 use crate::support::{Reply, call, client, eventually};
@@ -155,7 +157,7 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
     tokio::join!(Box::pin(maintenance), join_all(buckets.map(|bucket| load.write_and_read(bucket))));
 }
 
-/// Signs a new admin in, and waits until every machine knows the session.
+/// Signs a new admin in at one machine. The next request may reach another, which has yet to learn of the session.
 async fn sign_in(cluster: &Cluster, url: &str) -> Browser {
     let owner = cluster.owner(0);
     let user = json!({ "scopes": ["admin"], "password": PASSWORD });
@@ -165,10 +167,6 @@ async fn sign_in(cluster: &Cluster, url: &str) -> Browser {
     let mut browser = Browser { client: client(&cluster.urls()[0], None), cookie: String::new() };
     let signed_in = browser.get(link["path"].as_str().unwrap()).await;
     browser.keep_cookie(&signed_in);
-    for machine in cluster.urls() {
-        browser.client = client(&machine, None);
-        eventually("the session", async || (browser.get("/settings/tokens").await.status == 200).then_some(())).await;
-    }
     Browser { client: client(url, None), ..browser }
 }
 
@@ -196,8 +194,7 @@ async fn a_new_tokens_secret_is_shown_once_although_the_redirect_reaches_other_m
     let posted = call(&browser.client, "POST", "/settings/tokens", &headers, "name=meters&scope=data").await;
     let accepted_by = machine_of(&posted);
     let (result, locations) = follow(&browser, posted).await;
-    assert!(locations.len() > 1, "the first redirect did not reach another machine: {locations:?}");
-    assert_eq!(machine_of(&result), accepted_by);
+    assert_ne!(machine_of(&result), accepted_by, "{locations:?}");
 
     let (_, rest) = result.text().split_once("id=\"secret\">").unwrap();
     let secret = rest.split('<').next().unwrap();
@@ -208,4 +205,19 @@ async fn a_new_tokens_secret_is_shown_once_although_the_redirect_reaches_other_m
         call(&browser.client, "GET", locations.last().unwrap(), &[HTML, ("cookie", &browser.cookie)], "").await;
     let (list, _) = follow(&browser, reload).await;
     assert!(list.text().contains("All tokens") && !list.text().contains(secret), "{}", list.text());
+}
+
+#[tokio::test]
+async fn a_package_that_one_machine_has_planned_is_applied_at_another() {
+    let (vendor, cluster, devices) = start_cluster().await;
+    let urls = cluster.urls();
+    let mut browser = sign_in(&cluster, &urls[1]).await;
+    let plan = browser.upload("/application/plan", &vendor.pack("2", PROBE)).await;
+    let plan = follow_result(&browser.client, &[HTML, ("cookie", &browser.cookie)], plan).await;
+    let form = submissions("/application", plan.text()).into_iter().find(|it| it.pairs().contains(&("do", "apply")));
+
+    browser.client = client(&urls[2], None);
+    let applied = browser.submit(&form.unwrap()).await;
+    assert_eq!(applied.status, 303, "{}", applied.text());
+    assert_eq!(call(&devices[0], "GET", "/app/version", &[], "").await.json(), "2");
 }

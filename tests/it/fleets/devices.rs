@@ -3,9 +3,11 @@
 use std::ops::Range;
 use std::path::Path;
 
+use hyper::Method;
 use ringfort::base::codec;
 use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
+use ringfort::net::client::full_body;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -14,7 +16,7 @@ use crate::support::fleets::{definition, device, factory, set_up, write};
 use crate::support::manual::run_manual;
 use crate::support::members::{self, cluster};
 use crate::support::watch::watch;
-use crate::support::{Node, call, client, eventually};
+use crate::support::{Node, Reply, call, client, eventually};
 
 /// Each listed device as `id state`.
 async fn listed(client: &Client, query: &str) -> Vec<String> {
@@ -25,7 +27,7 @@ async fn listed(client: &Client, query: &str) -> Vec<String> {
 /// Restarts a node with contacts from long ago.
 async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
     node.stop();
-    write_contacts(&node.data, numbers.clone());
+    write_contacts(&node.data, numbers.clone(), 1_700_000_000);
     *node = members::start(node.data.parent().unwrap(), node.data.file_name().unwrap().to_str().unwrap(), None).await;
 
     let loaded = format!("ringfort_fleet_devices {}\n", numbers.len());
@@ -33,9 +35,8 @@ async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
     eventually("the contacts", async || has_loaded().await.then_some(())).await;
 }
 
-fn write_contacts(data: &Path, numbers: Range<u32>) {
-    let rows =
-        Vec::from_iter(numbers.map(|number| (format!("meter-{number:07}"), (1_700_000_000_u32, None::<u8>, 0_u8))));
+fn write_contacts(data: &Path, numbers: Range<u32>, at_s: u32) {
+    let rows = Vec::from_iter(numbers.map(|number| (format!("meter-{number:07}"), (at_s, None::<u8>, 0_u8))));
     let mut bytes = Vec::new();
     for page in rows.chunks(1000) {
         let sealed = codec::seal(1, b"devices", &("meters", page));
@@ -71,7 +72,7 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     assert_eq!(listed(&owner, "only=active").await, ["Reader active", "here online"]);
     assert_eq!(get(&owner, "devices").await["counts"]["active"], 2);
     assert_eq!(listed(&owner, "only=blocked").await, ["stolen blocked"]);
-    for (query, status) in [("only=gone", 400), ("limit=0", 400), ("fleet=other", 404)] {
+    for (query, status) in [("only=gone", 400), ("within=1m", 400), ("limit=0", 400), ("fleet=other", 404)] {
         assert_eq!(ask(&owner, "GET", &format!("devices?{query}"), Value::Null).await.status, status, "{query}");
     }
     assert_eq!(ask(&node.client("vendor", &["support"]).await, "GET", "devices", Value::Null).await.status, 403);
@@ -79,7 +80,9 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     node.stop();
     let node = Node::start(dir.path()).await;
     eventually("the saved contacts", async || (listed(&node.owner(), "").await.len() == 3).then_some(())).await;
+    write(&device(&node, &factory, "meter-3").await, "meter-3").await;
     let out = run_manual(include_str!("../../../docs/operation/devices.md"), &node).await;
+    assert_eq!(listed(&node.owner(), "search=meter").await, [""; 0]);
     assert!(out.contains("Reader") && out.contains("state: not_seen; last contact: none"), "{out}");
 
     // A removed fleet takes its ids along, also from the disk.
@@ -161,8 +164,36 @@ async fn the_latest_contact_on_any_machine_counts_and_pages_miss_no_device() {
     }
     assert_eq!(quiet, Vec::from_iter((0..1000).filter(|it| *it != 500).map(|it| format!("meter-{it:07}"))));
 
+    // Each machine has a contact of this device.
+    let remove = async |id| ask(&owner, "DELETE", &format!("fleets/meters/devices/{id}"), Value::Null).await.status;
+    assert_eq!([remove("meter-0000500").await, remove("meter-0000500").await], [204, 404]);
+    let list = get(&nodes[0].owner(), "devices?search=0000500").await;
+    assert_eq!(
+        [&list["devices"], &list["counts"]["known"], &list["counts"]["active"]],
+        [&json!([]), &json!(999), &json!(0)]
+    );
+
     nodes[2].kill();
     assert_eq!(get(&owner, "devices").await["unanswered"].as_array().unwrap().len(), 1);
+    let refused = owner.send(Method::DELETE, "/v1/fleets/meters/devices/meter-0000001", &[], full_body("")).await;
+    assert_eq!(Reply::read(refused.map_err(|failure| failure.message).unwrap()).await.status, 503);
+    assert_eq!(listed(&owner, "search=0000001").await, ["meter-0000001 quiet"]);
+}
+
+#[tokio::test]
+async fn a_device_that_reports_hourly_is_active_within_a_longer_period() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::start(dir.path()).await;
+    set_up(&node, definition(&factory())).await;
+    node.stop();
+    write_contacts(&node.data, 0..1, u32::try_from(WallTime::now().as_millis() / 1000 - 3600).unwrap());
+    let node = Node::start(dir.path()).await;
+    let owner = node.owner();
+    eventually("the contact", async || (listed(&owner, "").await == ["meter-0000000 quiet"]).then_some(())).await;
+
+    assert_eq!(listed(&owner, "only=active&within=2h").await, ["meter-0000000 active"]);
+    assert_eq!(listed(&owner, "only=quiet&within=2h").await, [""; 0]);
+    assert_eq!(listed(&owner, "only=quiet&within=30m").await, ["meter-0000000 quiet"]);
 }
 
 #[tokio::test]

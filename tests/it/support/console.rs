@@ -84,6 +84,14 @@ impl Browser {
             .await
     }
 
+    /// Sends a form that has only a file, and follows no redirect.
+    pub async fn upload(&self, path: &str, file: &[u8]) -> Reply {
+        let head = "--boundary\r\nContent-Disposition: form-data; name=\"file\"; filename=\"upload\"\r\n\r\n";
+        let body = [head.as_bytes(), file, b"\r\n--boundary--\r\n"].concat();
+        let multipart = ("content-type", "multipart/form-data; boundary=boundary");
+        call(&self.client, "POST", path, &[HTML, SAME_ORIGIN, multipart, ("cookie", &self.cookie)], body).await
+    }
+
     pub async fn stream(&self, path: &str) -> Answer {
         let headers = [("accept", "text/event-stream"), ("cookie", &self.cookie)];
         send(&self.client, Method::GET, path, &headers, "").await

@@ -62,10 +62,16 @@ pub struct Sample {
     at_s_by_hash: BTreeMap<u64, u32>,
 }
 
-/// Whether a request at `at_s` is recent. One far in the future was stamped by a wrong clock.
+/// Whether a request at `at_s` is recent.
 #[must_use]
 pub fn is_active(at_s: u32, now_s: u32) -> bool {
-    at_s.abs_diff(now_s) <= ACTIVE_S
+    is_within(ACTIVE_S, at_s, now_s)
+}
+
+/// Whether a request at `at_s` is at most `period_s` old. One far in the future was stamped by a wrong clock.
+#[must_use]
+pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
+    (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_S)).contains(&at_s)
 }
 
 /// Orders the contacts that several nodes have of one device. The greatest is the last.
@@ -117,8 +123,15 @@ impl Table {
         let Some(contact) = table.contacts.get_mut(id) else { return };
         contact.idle_days = contact.idle_days.saturating_add(1);
         if contact.idle_days > IDLE_DAYS_MAX {
-            table.contacts.remove(id);
-            table.sample.at_s_by_hash.remove(&hash(fleet, id));
+            self.remove(fleet, id);
+        }
+    }
+
+    pub(super) fn remove(&mut self, fleet: &str, id: &str) {
+        let Some(table) = self.fleets.get_mut(fleet) else { return };
+        table.contacts.remove(id);
+        for sample in table.recent.values_mut().chain([&mut table.sample]) {
+            sample.at_s_by_hash.remove(&hash(fleet, id));
         }
     }
 
