@@ -61,7 +61,6 @@ const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
-#[must_use]
 pub fn main() -> u8 {
     if std::env::args_os().skip(1).eq([ringfort_engine::COMMAND]) {
         return ringfort_engine::run().map_or(Exit::Io, |()| Exit::Ok).code();
@@ -290,7 +289,6 @@ fn exit_on_journal_failure() -> OnPoison {
     })
 }
 
-#[must_use]
 pub fn route_sets() -> Vec<RouteSet> {
     vec![routes::route_set(), console::route_set()]
 }

@@ -160,7 +160,6 @@ impl Access {
     }
 
     /// Oldest first.
-    #[must_use]
     pub fn tokens(&self) -> Vec<TokenView> {
         let view = |(id, token): (&u64, &Token)| TokenView {
             id: *id,

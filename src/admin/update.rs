@@ -59,7 +59,6 @@ pub enum Order {
 }
 
 impl Order {
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [
             ("pause", Self::Pause),

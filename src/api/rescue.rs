@@ -79,7 +79,6 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
 }
 
 /// The API that the rescue console serves.
-#[must_use]
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet { rows: ROUTE_TABLE.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }

@@ -85,7 +85,6 @@ fn openapi_routes() -> Routes {
 }
 
 /// The API that a node serves to devices and programs.
-#[must_use]
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route>> = OnceLock::new();
     let rows = ROUTE_TABLE
@@ -94,7 +93,6 @@ pub fn route_set() -> RouteSet {
 }
 
 /// The OpenAPI document.
-#[must_use]
 pub fn openapi_document() -> Value {
     serde_json::json!(openapi::build(&all_routes()))
 }

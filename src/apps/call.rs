@@ -61,7 +61,6 @@ pub enum WebCaller {
 
 impl WebCaller {
     /// `None` if the user no longer exists.
-    #[must_use]
     pub fn user(state: &State, name: &str) -> Option<Self> {
         let user = state.users.get(name)?;
         let groups = state.groups_of(name).clone();

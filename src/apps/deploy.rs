@@ -70,7 +70,6 @@ pub struct Review {
 
 impl Review {
     /// Why this package must not install by itself. A rollback restores only code, so nothing else may change.
-    #[must_use]
     pub fn why_admin_is_needed(&self) -> Option<&'static str> {
         let reasons = [
             (!self.plan.new_rights.is_empty(), "it gives the app new rights"),
@@ -280,7 +279,6 @@ impl Deployments {
     }
 
     /// A linked bucket in which restored objects could overwrite the values of the second site.
-    #[must_use]
     pub fn endangered_bucket(&self) -> Option<String> {
         let state = self.control.state();
         let terms = &state.site_link()?.terms;

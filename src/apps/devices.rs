@@ -93,7 +93,6 @@ pub struct Devices {
 impl Filter {
     pub const ALL: [Self; 6] = [Self::All, Self::Active, Self::Quiet, Self::Alarm, Self::Refused, Self::Blocked];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::All => "all",

@@ -60,7 +60,6 @@ pub(crate) struct Page {
 /// For each node id, the sequence number of the last line that a reader has received.
 pub type Cursor = BTreeMap<u64, u64>;
 
-#[must_use]
 pub fn parse_cursor(text: &str) -> Option<Cursor> {
     let parse = |(node, number): (&str, &str)| node.parse().ok().zip(number.parse().ok());
     text.split_terminator('_').map(|pair| parse(pair.split_once('.')?)).collect()

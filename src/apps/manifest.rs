@@ -200,13 +200,11 @@ impl Manifest {
         self.objects.values().map(|class| class.bucket.as_str())
     }
 
-    #[must_use]
     pub fn declared_buckets(&self) -> DeclaredBuckets {
         let all = self.buckets.keys().cloned().collect();
         DeclaredBuckets { all, of_objects: self.object_buckets().map(str::to_owned).collect() }
     }
 
-    #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }

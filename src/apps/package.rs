@@ -54,7 +54,6 @@ pub struct Package {
     files: Entries,
 }
 
-#[must_use]
 pub fn archive_path(file: &str) -> String {
     format!("files/{file}")
 }

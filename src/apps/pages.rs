@@ -66,18 +66,15 @@ pub enum Target<'p> {
 }
 
 impl Pages {
-    #[must_use]
     pub fn is_public(&self, path: &str) -> bool {
         self.current.section.is_public(path)
     }
 
-    #[must_use]
     pub fn policy(&self) -> &HeaderValue {
         &self.current.policy
     }
 
     /// Finds the file for a normalized path. A navigation is a request for a whole page.
-    #[must_use]
     pub fn find(&self, path: &str, is_navigation: bool) -> Lookup<'_> {
         let is_public = self.is_public(path);
         let name = percent_decode_str(path).decode_utf8_lossy();

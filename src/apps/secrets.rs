@@ -55,7 +55,6 @@ pub async fn set(control: &Control, caller: &Caller, name: &str, value: Option<S
 }
 
 /// A secret without what editors and browsers add: carriage returns, and white space at both ends.
-#[must_use]
 pub fn from_typed(text: &str) -> String {
     text.trim().replace("\r\n", "\n")
 }

@@ -148,7 +148,6 @@ impl HandlerStats {
         self.longest_us = self.longest_us.max(more.longest_us);
     }
 
-    #[must_use]
     pub fn mean_us(&self) -> u64 {
         self.time_us / self.calls.max(1)
     }
@@ -156,7 +155,6 @@ impl HandlerStats {
 
 impl AppStatus {
     /// The statistics of each export, summed over all machines.
-    #[must_use]
     pub fn exports(&self) -> Vec<HandlerStats> {
         let mut all = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {
@@ -167,7 +165,6 @@ impl AppStatus {
 }
 
 impl AppMachineStatus {
-    #[must_use]
     pub fn mean_us(&self) -> u64 {
         self.time_us / self.calls.max(1)
     }

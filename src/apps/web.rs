@@ -57,7 +57,6 @@ pub struct LiveGrant {
 }
 
 impl LiveGrant {
-    #[must_use]
     pub fn new(request: &Parts, bucket: String) -> Self {
         Self {
             caller: request.extensions.get().cloned(),
@@ -67,7 +66,6 @@ impl LiveGrant {
         }
     }
 
-    #[must_use]
     pub fn is_of_browser(&self) -> bool {
         self.caller.is_some()
     }

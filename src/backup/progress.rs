@@ -38,7 +38,6 @@ pub struct BackupProgress {
 
 impl BackupProgress {
     /// A one-line description, such as `restoring: 40 %, about 3 min left`.
-    #[must_use]
     pub fn summary(&self) -> String {
         let step = match self.step {
             Step::Saving => "backing up",

@@ -116,7 +116,6 @@ struct SavedApp {
 
 impl RestoreOptions {
     /// Parses a list of bucket names, separated by commas or spaces, for the `without` option.
-    #[must_use]
     pub fn parse_bucket_names(list: &str) -> BTreeSet<String> {
         list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
     }

@@ -63,7 +63,6 @@ pub struct BackupSpace {
 }
 
 impl BackupSpace {
-    #[must_use]
     pub fn summary(&self) -> String {
         format!(
             "default backups take {} of at most {} on the data's disk",

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The environment variable that tunes the allocator of a worker, and its value.
-#[must_use]
 pub fn settings() -> (&'static str, String) {
     // Each arena keeps free space of its own, and jemalloc would make four for each core.
     let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));

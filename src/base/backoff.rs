@@ -12,7 +12,6 @@ pub struct Backoff {
 
 impl Backoff {
     /// Starts at `first` and doubles up to `max`.
-    #[must_use]
     pub fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, next: first }
     }

@@ -9,7 +9,6 @@ use std::sync::OnceLock;
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// Reads a text file of the kernel. Empty if it is unreadable.
-#[must_use]
 pub fn read(path: impl AsRef<Path>) -> String {
     let mut text = Vec::new();
     let file = fs::File::open(path);
@@ -18,7 +17,6 @@ pub fn read(path: impl AsRef<Path>) -> String {
 }
 
 /// The number in a line of `name number`.
-#[must_use]
 pub fn number(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '\t', ':']));
     line?.trim_start_matches([' ', '\t', ':']).split_whitespace().next()?.parse().ok()
@@ -29,20 +27,17 @@ pub fn number(text: &str, name: &str) -> Option<u64> {
 pub struct Group(PathBuf);
 
 impl Group {
-    #[must_use]
     pub fn own() -> Option<Self> {
         groups_for("memory").into_iter().next().map(Self)
     }
 
     /// How many of its processes the kernel has killed for memory.
-    #[must_use]
     pub fn killed(&self) -> u64 {
         let told = ["memory.events.local", "memory.events", "memory.oom_control"];
         told.iter().find_map(|name| number(&read(self.0.join(name)), "oom_kill")).unwrap_or(0)
     }
 
     /// The memory limit in bytes, if there is one.
-    #[must_use]
     pub fn limit(&self) -> Option<u64> {
         let told = ["memory.max", "memory.limit_in_bytes"];
         let limit: u64 = told.iter().find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
@@ -50,7 +45,6 @@ impl Group {
         (limit < 1 << 60).then_some(limit)
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -119,7 +113,6 @@ pub struct ProcessorLimit {
 }
 
 /// The quota of this process's control group, or of the nearest ancestor that has one.
-#[must_use]
 pub fn processor_limit() -> Option<ProcessorLimit> {
     groups_for("cpu").iter().find_map(|group| {
         let old = read(group.join("cpu.cfs_quota_us"));
@@ -147,7 +140,6 @@ pub struct ThreadLimit {
 }
 
 /// The limit with the least room left, among this process's control group and its ancestors.
-#[must_use]
 pub fn thread_limit() -> Option<ThreadLimit> {
     let groups = groups_for("pids");
     let count = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
@@ -162,7 +154,6 @@ pub fn thread_limit() -> Option<ThreadLimit> {
 }
 
 /// Bytes that this process may use: the machine's memory, or the limit of its control group.
-#[must_use]
 pub fn memory_total() -> Option<u64> {
     let machine = number(&read("/proc/meminfo"), "MemTotal").map(|kib| kib.saturating_mul(1024));
     machine.into_iter().chain(Group::own().as_ref().and_then(Group::limit)).min()

@@ -3,13 +3,11 @@
 use sha2::{Digest, Sha256};
 
 /// CRC32C of the concatenated parts.
-#[must_use]
 pub fn crc32c(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
 /// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where that matters.
-#[must_use]
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = Sha256::new();
     for part in parts {
@@ -34,7 +32,6 @@ impl Running {
     }
 
     /// The hash of all pieces so far.
-    #[must_use]
     pub fn sum(&self) -> [u8; 32] {
         let mut sum = [0; 32];
         sum.copy_from_slice(self.0.clone().finish().as_ref());
@@ -43,7 +40,6 @@ impl Running {
 }
 
 /// The first 16 bytes of [`sha256`].
-#[must_use]
 pub fn sha256_16(parts: &[&[u8]]) -> [u8; 16] {
     let mut short = [0; 16];
     for (to, from) in short.iter_mut().zip(sha256(parts)) {
@@ -53,7 +49,6 @@ pub fn sha256_16(parts: &[&[u8]]) -> [u8; 16] {
 }
 
 /// The first 8 bytes of [`sha256`] as a little-endian number.
-#[must_use]
 pub fn sha256_u64(parts: &[&[u8]]) -> u64 {
     let mut short = [0; 8];
     for (to, from) in short.iter_mut().zip(sha256(parts)) {
@@ -70,7 +65,6 @@ pub struct HmacKey {
 }
 
 impl HmacKey {
-    #[must_use]
     pub fn new(key: &[u8; 32]) -> Self {
         const BLOCK: usize = 64;
         let padded = |pad: u8| {
@@ -82,7 +76,6 @@ impl HmacKey {
     }
 
     /// The MAC of the concatenated parts, cut to 16 bytes.
-    #[must_use]
     pub fn mac_16(&self, parts: &[&[u8]]) -> [u8; 16] {
         let mut inner = self.inner.clone();
         parts.iter().for_each(|part| inner.update(part));

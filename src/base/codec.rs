@@ -157,31 +157,26 @@ impl<'de> Deserialize<'de> for Blob {
 }
 
 /// base64url without padding: for tokens, contexts and anything in a URL or header.
-#[must_use]
 pub fn base64url(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
 /// Reverses [`base64url`]; `None` for anything that it would not have produced.
-#[must_use]
 pub fn from_base64url(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text).ok()
 }
 
 /// Standard base64 with padding: for values inside JSON.
-#[must_use]
 pub fn base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
 /// Reverses [`base64()`].
-#[must_use]
 pub fn from_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
 /// Lower-case hexadecimal.
-#[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let digit = |nibble: u8| if nibble < 10 { b'0' + nibble } else { b'a' - 10 + nibble };
     let pairs: Vec<[u8; 2]> = bytes.iter().map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
@@ -189,7 +184,6 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Reverses [`hex`] for exactly `N` bytes; `None` for anything that it would not have produced.
-#[must_use]
 pub fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let good = text.len() == 2 * N && text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));
     let mut bytes = [0; N];

@@ -74,7 +74,6 @@ pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
 pub struct ImportLimit(u64);
 
 impl ImportLimit {
-    #[must_use]
     pub fn of_file(bytes: u64) -> Self {
         Self(EXPANSION_FREE_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
     }
@@ -107,7 +106,6 @@ fn without_layers<'a>(reader: impl Read + 'a, limit: Option<ImportLimit>) -> io:
 }
 
 /// What to tell the user if these are the first bytes of a compressed file or an archive.
-#[must_use]
 pub fn advice(head: &[u8]) -> Option<String> {
     if is_tar(head) {
         return Some("this file is a tar archive; unpack it first (`tar -xf`)".to_owned());
@@ -117,20 +115,17 @@ pub fn advice(head: &[u8]) -> Option<String> {
 }
 
 /// Whether these are the first bytes of a POSIX or GNU tar archive.
-#[must_use]
 pub fn is_tar(head: &[u8]) -> bool {
     head.get(TAR_MAGIC_AT..).is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
 }
 
 /// The compressor that a file's name stands for: `gzip` for `a.csv.gz`.
-#[must_use]
 pub fn named_by(path: &Path) -> Option<&'static str> {
     let extension = path.extension()?;
     FORMATS.iter().find(|(_, known, ..)| extension.eq_ignore_ascii_case(known)).map(|(_, _, name, _)| *name)
 }
 
 /// The extension before those of compressors, in lower case: `csv` for `A.CSV.gz`.
-#[must_use]
 pub fn inner_extension(mut path: &Path) -> Option<String> {
     while named_by(path).is_some() {
         path = Path::new(path.file_stem()?);

@@ -26,13 +26,11 @@ pub enum Exit {
 }
 
 impl Exit {
-    #[must_use]
     pub fn code(self) -> u8 {
         self as u8
     }
 
     /// The meaning of the status, for reports.
-    #[must_use]
     pub fn means(self) -> &'static str {
         match self {
             Self::Ok => "all went well",
@@ -51,7 +49,6 @@ impl Exit {
         }
     }
 
-    #[must_use]
     pub fn from_code(code: i32) -> Option<Self> {
         use Exit::{
             BadData, CheckFailed, CheckWarned, Config, Denied, Internal, Io, NoInput, Ok, Switched, TryAgain,

@@ -11,13 +11,11 @@ const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 const TO_DO: &str = "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
 
 /// The limit in bytes, if there is one.
-#[must_use]
 pub fn limit() -> Option<u64> {
     getrlimit(Resource::Fsize).current
 }
 
 /// A sentence on why a node cannot run under `limit`. `None` if the limit is high enough.
-#[must_use]
 pub fn forbids(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
     let needed = FILE_BYTES_NEEDED / (1024 * 1024);
@@ -25,13 +23,11 @@ pub fn forbids(limit: Option<u64>) -> Option<String> {
 }
 
 /// A clause that blames failed writes on `limit`, if it is too low.
-#[must_use]
 pub fn failed(limit: Option<u64>) -> Option<String> {
     limit.filter(|limit| *limit < FILE_BYTES_NEEDED).map(|limit| format!("{}: {TO_DO}", in_words(limit)))
 }
 
 /// A clause that explains a "file too large" error. `None` for any other error.
-#[must_use]
 pub fn behind(error: &io::Error, limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|_| error.kind() == io::ErrorKind::FileTooLarge)?;
     Some(format!("{}: {TO_DO}", in_words(limit)))

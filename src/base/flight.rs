@@ -211,12 +211,10 @@ impl CrashBuffer {
         read.map_or(0, |()| u64::from_ne_bytes(bytes))
     }
 
-    #[must_use]
     pub fn beats(&self) -> Beats {
         Beats { process: self.word(word::PROCESS_BEAT), runtime: self.word(word::RUNTIME_BEAT) }
     }
 
-    #[must_use]
     pub fn stage(&self) -> Stage {
         match self.word(word::STAGE) {
             0 => Stage::Begun,
@@ -226,7 +224,6 @@ impl CrashBuffer {
     }
 
     /// Reads the whole buffer, and leaves out torn or foreign data.
-    #[must_use]
     pub fn crash_context(&self) -> CrashContext {
         let who: Option<WorkerIdentity> = self.slot(Slot::Who);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
@@ -413,7 +410,6 @@ pub fn note_panics_reported(number: u64) {
 }
 
 /// Everything that this process has recorded so far. `None` without a crash buffer.
-#[must_use]
 pub fn own_crash_context() -> Option<CrashContext> {
     let board = BOARD.get()?;
     Some(CrashBuffer { file: board.file.try_clone().ok()? }.crash_context())
@@ -453,7 +449,6 @@ impl PanicRecord {
 }
 
 /// Truncates to at most `max` bytes, at a character boundary.
-#[must_use]
 pub fn cut(mut text: String, max: usize) -> String {
     text.truncate(text.floor_char_boundary(max));
     text

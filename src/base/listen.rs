@@ -44,14 +44,12 @@ impl Listen {
 }
 
 /// Whether this is the URL of a loopback address: only programs on the same machine reach it.
-#[must_use]
 pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
 /// What another machine must listen on to be reachable like one that listens on `urls`: each port once, on all
 /// addresses. Empty if all of `urls` are on loopback.
-#[must_use]
 pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     let mut all: Vec<Listen> = Vec::new();
     let reached = urls.iter().filter_map(|url| Listen::parse(url).ok());
@@ -68,7 +66,6 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
 }
 
 /// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`, the machine's own.
-#[must_use]
 pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else { return url.to_owned() };
     if !address.ip().is_unspecified() {
@@ -93,7 +90,6 @@ fn no_scheme(url: &str) -> String {
 }
 
 /// Adds `port` if an operator gave only a host, and puts an IPv6 address in brackets.
-#[must_use]
 pub fn with_port(word: &str, port: u16) -> String {
     if word.parse::<Ipv6Addr>().is_ok() {
         return format!("[{word}]:{port}");

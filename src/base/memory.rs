@@ -24,7 +24,6 @@ pub fn outlive_file_limit() {
 
 /// Maps the beginning of a file as atomics shared between processes, until this process ends. `None` if the kernel
 /// refuses. The file must be long enough, and sealed against shrinking.
-#[must_use]
 pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [AtomicU64]> {
     /// `PROT_READ | PROT_WRITE` and `MAP_SHARED` of `sys/mman.h`.
     const READ_WRITE: c_int = 3;
@@ -50,7 +49,6 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
 
 /// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per number, before the
 /// process opens anything that could get the same number.
-#[must_use]
 pub fn inherited(number: c_int) -> Option<std::fs::File> {
     // This program seals no other file.
     let seals = |seen: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(seen).ok();
@@ -59,7 +57,6 @@ pub fn inherited(number: c_int) -> Option<std::fs::File> {
 }
 
 /// Like [`inherited`], for a Unix datagram socket.
-#[must_use]
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
     inherited_if(number, |seen| {
         let kind = (sockopt::socket_domain(seen).ok()?, sockopt::socket_type(seen).ok()?);
@@ -68,7 +65,6 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
 }
 
 /// Like [`inherited_socket`], for a pipe.
-#[must_use]
 pub fn inherited_pipe(number: c_int) -> Option<OwnedFd> {
     inherited_if(number, |seen| {
         let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(seen).ok()?.st_mode);

@@ -9,7 +9,6 @@ fn is_in_name(c: char) -> bool {
 }
 
 /// A log target or a frame of a backtrace, with each of our crates named as users know it.
-#[must_use]
 pub fn for_users(text: &str) -> String {
     let mut shown = String::with_capacity(text.len() + 8);
     let mut rest = text;
@@ -24,7 +23,6 @@ pub fn for_users(text: &str) -> String {
 
 /// A log filter that also matches the compiler's names. The original directives stay, because the root crate and explicit
 /// targets such as `ringfort::audit` have those names in the code too.
-#[must_use]
 pub fn filter_for_code(filter: &str) -> String {
     let mut all = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {

@@ -18,7 +18,6 @@ pub fn raise_limit() -> io::Result<usize> {
     Ok(limit())
 }
 
-#[must_use]
 pub fn limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
@@ -35,7 +34,6 @@ pub fn note(error: &io::Error) {
 }
 
 /// Whether the limit was hit within `window`.
-#[must_use]
 pub fn met_within(window: Duration) -> bool {
     let met_ms = MET_MS.load(Ordering::Relaxed);
     met_ms > 0 && SteadyTime::from_millis(met_ms).elapsed() <= window

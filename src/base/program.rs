@@ -15,7 +15,6 @@ pub const INSTALLED_LIST: &str = "/etc/ringfort/installed";
 pub const PACKAGED: &str = "/usr/bin/ringfort";
 
 /// Whether the Debian package is installed on this machine, whichever program asks.
-#[must_use]
 pub fn is_packaged() -> bool {
     [PACKAGED, "/usr/lib/systemd/system/ringfort.service"].iter().all(|path| Path::new(path).exists())
 }
@@ -31,7 +30,6 @@ pub fn own() -> io::Result<PathBuf> {
 }
 
 /// The path of this program's file, if that was removed or replaced since the start. Does not touch the disk.
-#[must_use]
 pub fn replaced() -> Option<String> {
     is_gone(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
 }

@@ -38,7 +38,6 @@ impl FromStr for Proxy {
 }
 
 /// The header value for the percent-encoded `USER:PASSWORD` of a URL.
-#[must_use]
 pub fn basic_authorization(login: &str) -> String {
     format!("Basic {}", codec::base64(&percent_decode_str(login).collect::<Vec<_>>()))
 }
@@ -50,7 +49,6 @@ impl std::fmt::Display for Proxy {
 }
 
 /// Whether this is a name, an IPv4 address, or an IPv6 address in brackets.
-#[must_use]
 pub fn is_host(text: &str) -> bool {
     match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -58,14 +56,12 @@ pub fn is_host(text: &str) -> bool {
     }
 }
 
-#[must_use]
 pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':').filter(|(host, _)| is_host(host))?;
     Some((host, port.parse().ok().filter(|port| *port > 0)?))
 }
 
 /// Whether an entry of `call_direct` covers `HOST:PORT`. An entry is that, a host, or a domain with a leading dot.
-#[must_use]
 pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();

@@ -80,7 +80,6 @@ pub fn standstills() -> u64 {
 }
 
 /// The length of the last pause if it ended less than `age` ago, else zero.
-#[must_use]
 pub fn stood_still_within(age: Duration) -> Duration {
     let _noticed = standstills();
     let ended = ENDED.load(Ordering::SeqCst);
@@ -89,7 +88,6 @@ pub fn stood_still_within(age: Duration) -> Duration {
 }
 
 /// Whether the process has just resumed, so that arriving requests may have waited.
-#[must_use]
 pub fn just_stood_still() -> bool {
     let _noticed = standstills();
     let ended = ENDED.load(Ordering::SeqCst);

@@ -30,7 +30,6 @@ impl<T> fmt::Display for Redacted<T> {
 
 /// Removes the credentials from the addresses in a text, so that only the host of `user:password@host` remains. Also
 /// removes queries, because signed URLs carry their signature there.
-#[must_use]
 pub fn addresses(text: &str) -> String {
     let text = &bare(text);
     let ends = |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
@@ -80,7 +79,6 @@ fn is_secret(parameter: &str, value: &str) -> bool {
 }
 
 /// An address without the values of the parameters that are named like secrets. The others may say what to fetch.
-#[must_use]
 pub fn secret_parameters(address: &str) -> String {
     let Some((place, query)) = address.split_once('?').filter(|(place, _)| place.contains("://")) else {
         return address.to_owned();
@@ -93,7 +91,6 @@ pub fn secret_parameters(address: &str) -> String {
 }
 
 /// The names of the parameters whose values [`secret_parameters`] removed.
-#[must_use]
 pub fn removed_parameters(address: &str) -> Vec<&str> {
     let parameters = address.split(['?', '&']).skip(1).filter_map(|parameter| parameter.split_once('='));
     parameters.filter(|(_, value)| *value == REMOVED).map(|(name, _)| name).collect()

@@ -11,7 +11,6 @@ pub const OLDEST_PEER: &str = "0.5.0";
 /// Lets a debug build pass for another release: tests need one to update to.
 pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
 
-#[must_use]
 pub fn own() -> &'static str {
     static OWN: OnceLock<String> = OnceLock::new();
     OWN.get_or_init(|| {
@@ -21,31 +20,26 @@ pub fn own() -> &'static str {
 }
 
 /// Whether `name` is a valid release number.
-#[must_use]
 pub fn is_one(name: &str) -> bool {
     Version::parse(name).is_ok()
 }
 
 /// Whether a peer or a launcher may be of this release.
-#[must_use]
 pub fn is_supported(name: &str) -> bool {
     !is_newer(OLDEST_PEER, name)
 }
 
 /// Whether this names a release such as `1.0.0-rc.1`.
-#[must_use]
 pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
 
 /// An invalid name is older than every release.
-#[must_use]
 pub fn is_newer(this: &str, than: &str) -> bool {
     compare(this, than) == Ordering::Greater
 }
 
 /// Orders releases, oldest first.
-#[must_use]
 pub fn compare(one: &str, other: &str) -> Ordering {
     Version::parse(one).ok().cmp(&Version::parse(other).ok())
 }

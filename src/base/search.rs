@@ -7,18 +7,15 @@ use icu_normalizer::DecomposingNormalizerBorrowed;
 pub struct Phrase(String);
 
 impl Phrase {
-    #[must_use]
     pub fn new(typed: &str) -> Self {
         Self(fold(typed).trim().to_owned())
     }
 
     /// An empty phrase is in every text.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    #[must_use]
     pub fn is_in(&self, text: &str) -> bool {
         self.is_empty() || fold(text).contains(&self.0)
     }

@@ -18,7 +18,6 @@ impl<T> From<T> for Shared<T> {
 
 impl<T> Shared<T> {
     /// Lets a caller keep the value beyond this state, and check cheaply whether it has changed.
-    #[must_use]
     pub fn arc(&self) -> &Arc<T> {
         &self.0
     }

@@ -19,7 +19,6 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
-#[must_use]
 pub fn limit_in_words(bytes: u64) -> String {
     let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes.is_multiple_of(*unit)).unwrap_or(("KiB", 1 << 10));
     if bytes == 0 { NO_LIMIT.to_owned() } else { format!("{}{name}", bytes.div_ceil(unit)) }

@@ -32,7 +32,6 @@ pub enum Kind {
 
 impl Kind {
     /// The name in the API.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Kept => "kept",
@@ -105,7 +104,6 @@ fn all() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
 }
 
 /// The group for `name`. The first caller sets its kind.
-#[must_use]
 pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
     if let Some(known) = all().read().unwrap_or_else(PoisonError::into_inner).get(name) {
         return Arc::clone(known);
@@ -209,21 +207,18 @@ impl Drop for Turn<'_> {
 }
 
 /// Tasks running now.
-#[must_use]
 pub fn running() -> usize {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
     all.values().map(|group| group.running.load(Ordering::Relaxed)).sum()
 }
 
 /// How often the runtime has polled a task so far. Blocking threads do not count: they go on when it hangs.
-#[must_use]
 pub fn polls() -> u64 {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
     all.values().filter(|group| group.kind != Kind::Blocking).map(|group| group.turns.load(Ordering::Relaxed)).sum()
 }
 
 /// The statistics of all groups, sorted by name.
-#[must_use]
 pub fn look() -> Vec<TaskStats> {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
     let looked = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
@@ -257,7 +252,6 @@ pub fn sample() {
 }
 
 /// The oldest sample that is kept. `None` before the first.
-#[must_use]
 pub fn window() -> Option<Sample> {
     SAMPLES.lock().unwrap_or_else(PoisonError::into_inner).front().cloned()
 }
@@ -281,7 +275,6 @@ pub fn vital<T: 'static>(
 }
 
 /// The message of a panic, if its payload is text.
-#[must_use]
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without words".to_owned())

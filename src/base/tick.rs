@@ -33,7 +33,6 @@ pub struct Ticks {
 }
 
 impl Ticks {
-    #[must_use]
     pub fn every(period: Duration) -> Self {
         Self { period, due: Instant::now() }
     }

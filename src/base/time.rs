@@ -24,13 +24,11 @@ pub fn move_wall(by_ms: i64) {
 }
 
 /// What [`move_wall`] has set.
-#[must_use]
 pub fn moved_ms() -> i64 {
     MOVED_MS.load(Ordering::Relaxed)
 }
 
 /// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does not reach.
-#[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one reader of the wall clock")]
 pub fn system_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
@@ -38,7 +36,6 @@ pub fn system_ms() -> u64 {
 }
 
 /// The monotonic clock. It stops while the machine sleeps.
-#[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one reader of the monotonic clock")]
 pub fn mono() -> Instant {
     Instant::now()
@@ -46,20 +43,17 @@ pub fn mono() -> Instant {
 
 /// A duration in whole milliseconds, saturating.
 #[inline]
-#[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// `2026-11-20T15:36:30.123Z` (RFC 3339, UTC) for milliseconds since 1970, up to the end of the year 9999.
-#[must_use]
 pub fn rfc3339(wall_ms: u64) -> String {
     const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
 }
 
 /// Milliseconds since 1970 of an instant as [`rfc3339`] writes it; `None` for anything else.
-#[must_use]
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc = text.strip_suffix('Z').or_else(|| text.strip_suffix("+00:00"))?;
     let wall_ms = u64::try_from(utc.parse::<DateTime>().ok()?.duration_since(EPOCH).as_millis()).ok()?;

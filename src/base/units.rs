@@ -6,7 +6,6 @@ use std::borrow::Borrow;
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 /// `12 B`, `3.4 KiB`, `567 MiB`, `74 GiB`: two or three digits in the unit that fits.
-#[must_use]
 pub fn size(bytes: impl Borrow<u64>) -> String {
     let bytes = *bytes.borrow();
     let mut unit = 0;
@@ -24,7 +23,6 @@ pub fn size(bytes: impl Borrow<u64>) -> String {
 }
 
 /// `1,234,567`.
-#[must_use]
 pub fn count(number: impl Borrow<u64>) -> String {
     let digits = number.borrow().to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
@@ -38,7 +36,6 @@ pub fn count(number: impl Borrow<u64>) -> String {
 }
 
 /// `40 s`, `2 min`, `3 h`, `5 days`: the largest unit that fits, rounded down.
-#[must_use]
 pub fn duration(seconds: impl Borrow<u64>) -> String {
     match *seconds.borrow() {
         seconds @ 0..60 => format!("{seconds} s"),
@@ -49,7 +46,6 @@ pub fn duration(seconds: impl Borrow<u64>) -> String {
 }
 
 /// `850 µs`, `4.2 ms`, `1.5 s`.
-#[must_use]
 pub fn latency(us: impl Borrow<u64>) -> String {
     match *us.borrow() {
         us @ 0..1000 => format!("{us} µs"),
@@ -59,7 +55,6 @@ pub fn latency(us: impl Borrow<u64>) -> String {
 }
 
 /// `40 s`, `2 min 5 s`, `5 days 3 h`: the two largest units that fit.
-#[must_use]
 pub fn lasting(ms: u64) -> String {
     let seconds = ms / 1000;
     let minutes = ms / 60_000;
@@ -73,7 +68,6 @@ pub fn lasting(ms: u64) -> String {
 }
 
 /// A duration in the largest unit that says it whole, as it can be typed again: `30d`.
-#[must_use]
 pub fn short_duration(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let whole = units.into_iter().find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));

@@ -38,20 +38,17 @@ fn directory_error() -> io::Error {
 }
 
 /// Whether an output path means standard output. A command then prints nothing else there.
-#[must_use]
 pub fn is_stdout(path: &Path) -> bool {
     path == Path::new("-") || descriptor(path) == Some(1)
 }
 
 /// Whether a path names a descriptor, a pipe or a device, so that no other file belongs beside it.
-#[must_use]
 pub fn is_stream(path: &Path) -> bool {
     let is_special = fs::metadata(path).is_ok_and(|about| !about.is_file() && !about.is_dir());
     path == Path::new("-") || descriptor(path).is_some() || is_special
 }
 
 /// Appends a suffix to a file's name. A name that would become too long is shortened and stays unique.
-#[must_use]
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {

@@ -112,7 +112,6 @@ pub struct Client {
 
 impl Client {
     /// Talks to this machine with this token.
-    #[must_use]
     pub fn new(target: Target, token: Option<Redacted<String>>) -> Self {
         Self { target, token, trust: None }
     }
@@ -124,13 +123,11 @@ impl Client {
     }
 
     /// Talks to another machine of the same cluster, with the same token.
-    #[must_use]
     pub fn at(&self, target: Target) -> Self {
         Self { target, ..self.clone() }
     }
 
     /// The same as a device among many: each connection has a full handshake.
-    #[must_use]
     pub fn as_device(&self, keeps_token: bool) -> Self {
         let fresh = |trust: &Trust| {
             let mut config = rustls::ClientConfig::clone(&trust.config);
@@ -145,7 +142,6 @@ impl Client {
     }
 
     /// The machine.
-    #[must_use]
     pub fn target(&self) -> &Target {
         &self.target
     }
@@ -290,7 +286,6 @@ impl Connection {
 
 impl Answer {
     /// The text of a header.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head.headers.get(name)?.to_str().ok()
     }

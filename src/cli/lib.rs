@@ -192,13 +192,11 @@ impl Arguments {
     }
 
     /// The same for completions and the manual: `help` names each command again, which would double them.
-    #[must_use]
     pub fn without_help() -> clap::Command {
         Self::grouped().disable_help_subcommand(true)
     }
 
     /// The command line, with its commands by purpose.
-    #[must_use]
     pub fn grouped() -> clap::Command {
         let command = help::complete(Self::command());
         let about =

@@ -25,13 +25,11 @@ impl Failure {
         Self { exit, message: message.into(), code: None }
     }
 
-    #[must_use]
     pub fn has_code(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)
     }
 
     /// Equal for repeats of one failure, although each message has a new request id.
-    #[must_use]
     pub fn identity(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
     }
@@ -116,7 +114,6 @@ pub fn warnings(all: &[String]) {
 }
 
 /// Whether a person sees standard error.
-#[must_use]
 pub fn is_terminal() -> bool {
     std::io::stderr().is_terminal()
 }

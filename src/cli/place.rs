@@ -107,7 +107,6 @@ impl RunArguments {
     }
 
     /// Where the data is, as far as a configuration says so that may be refused.
-    #[must_use]
     pub fn data_despite(&self) -> PathBuf {
         lenient::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
     }

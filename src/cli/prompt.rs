@@ -35,7 +35,6 @@ pub fn new_password() -> Result<String, Failure> {
 }
 
 /// Whether somebody sits at a terminal who reads a question and can answer it.
-#[must_use]
 pub fn can_ask() -> bool {
     io::stdin().is_terminal() && output::is_terminal()
 }

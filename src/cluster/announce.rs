@@ -25,7 +25,6 @@ pub enum Reached {
 
 impl Reached {
     /// The addresses as `host:port`. Empty if this machine currently has none that others could use.
-    #[must_use]
     pub fn addresses(&self, shared: &[IpAddr]) -> Vec<String> {
         match self {
             Self::At(addresses) => addresses.clone(),

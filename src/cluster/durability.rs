@@ -204,7 +204,6 @@ impl Durability {
     }
 
     /// `None` unless this node's data is in doubt or lost.
-    #[must_use]
     pub fn loss(&self) -> Option<LossView> {
         if self.cluster.is_whole() {
             return None;

@@ -85,7 +85,6 @@ impl Pace {
         }
     }
 
-    #[must_use]
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (since, all) = self.since?;
         let done = u32::try_from(all.saturating_sub(self.left)).ok().filter(|done| *done > 0)?;
@@ -156,7 +155,6 @@ impl Handoff {
         }
     }
 
-    #[must_use]
     pub fn progress(&self) -> Progress {
         let view = self.control.view();
         let me = self.cluster.who.node;
@@ -172,7 +170,6 @@ impl Handoff {
     }
 
     /// The pause in force, if any. Each node decides by its own clock whether it has expired.
-    #[must_use]
     pub fn pause(&self) -> Option<Pause> {
         self.control.state().pause.clone().filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }

@@ -175,7 +175,6 @@ async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitte
 }
 
 /// The response to a join request while this node is still starting.
-#[must_use]
 pub fn not_yet() -> Vec<u8> {
     JoinResponse::Later("the node is still starting".to_owned()).encode()
 }
@@ -250,7 +249,6 @@ impl Joins {
     }
 
     /// The members and their addresses.
-    #[must_use]
     pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
         let state = self.control.state();
         let there = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
@@ -305,7 +303,6 @@ impl Joins {
         Ok(Invitation { id, token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
     }
 
-    #[must_use]
     pub fn invites(&self) -> Invites<'_> {
         Invites::new(&self.control.group)
     }

@@ -159,7 +159,6 @@ impl Ends {
 
     /// The peers that keep this node's black box, in order of preference: owners first, among them those in other
     /// zones, then by id.
-    #[must_use]
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
         let me = self.cluster.who.node;

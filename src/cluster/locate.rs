@@ -65,7 +65,6 @@ pub struct Held {
     pub values: u32,
 }
 
-#[must_use]
 pub fn phase_of(assignment: &Assignment) -> &'static str {
     match &assignment.next {
         None => "settled",

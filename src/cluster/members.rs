@@ -169,7 +169,6 @@ impl Membership {
     }
 
     /// The status changes of a node that this node saw, latest first.
-    #[must_use]
     pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
         let past = self.past.lock();
         let turns = past.get(&node).into_iter().flatten().rev();
@@ -190,7 +189,6 @@ impl Membership {
     }
 
     /// All nodes that are not removed, sorted by id.
-    #[must_use]
     pub fn list(&self) -> Vec<MemberView> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
@@ -316,7 +314,6 @@ fn status_in_words(status: Status) -> &'static str {
 
 /// Translates an API `state` for display. In the API `leaving` means that the machine announced its stop, but people
 /// read it as leaving the cluster.
-#[must_use]
 pub fn state_for_people(state: &str) -> &str {
     match state {
         "leaving" | "gone" => "stopped",

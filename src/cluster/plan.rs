@@ -121,21 +121,18 @@ pub struct MemberChange {
 
 impl Ring {
     /// The outcome of a hypothetical change of machines. `None` if no owner would remain.
-    #[must_use]
     pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
         let state = self.control.state();
         what_if::attempt(&state.layout, &self.cluster.live(), &state.user_numbers(), change)
     }
 
     /// The nodes in the layout, with name, zone and weight.
-    #[must_use]
     pub fn owners_with_shares(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
         let name = |node: &NodeId| state.members.get(node).map_or_else(|| node.to_string(), |it| it.name.clone());
         state.layout.nodes.iter().map(|(node, seen)| (*node, name(node), seen.clone())).collect()
     }
 
-    #[must_use]
     pub fn plans(&self) -> PlansView {
         let state = self.control.state();
         PlansView { commit: state.layout_commit, removed: removed(&state), plan: self.staged(&state) }
@@ -231,7 +228,6 @@ impl Ring {
     }
 
     /// Why a node may still return, in this node's view. `None` if it has been down for long.
-    #[must_use]
     pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
         if node == self.cluster.who.node {
             return Some(MayReturn::IsUp);
@@ -355,7 +351,6 @@ impl Ring {
 }
 
 /// Whether a machine that is down is likely to return soon.
-#[must_use]
 pub fn is_expected(why: MayReturn) -> bool {
     match why {
         MayReturn::Restarts => true,

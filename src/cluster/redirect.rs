@@ -31,7 +31,6 @@ pub struct DeviceNode {
 
 impl Membership {
     /// The serving nodes, in the order in which this device should try them. `zone` defaults to this node's.
-    #[must_use]
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();

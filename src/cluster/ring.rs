@@ -187,7 +187,6 @@ impl Ring {
     }
 
     /// The number of the node's partitions that have no synced copy on another live node.
-    #[must_use]
     pub fn lost_with(&self, node: NodeId) -> usize {
         let state = self.control.state();
         let live = self.cluster.live();
@@ -202,7 +201,6 @@ impl Ring {
         its.filter(|(_, assignment)| !elsewhere(assignment)).count()
     }
 
-    #[must_use]
     pub fn copies(&self) -> Copies {
         let state = self.control.state();
         let live = self.cluster.live();
@@ -216,7 +214,6 @@ impl Ring {
         copies
     }
 
-    #[must_use]
     pub fn view(&self) -> RingView {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
@@ -353,7 +350,6 @@ fn list_view(list: &List) -> ListView {
 }
 
 /// Whether a node is within the first three of a list.
-#[must_use]
 pub fn is_among(list: &ListView, node: NodeId) -> bool {
     list.owners.iter().take(COUNTED).any(|owner| *owner == node)
 }

@@ -33,7 +33,6 @@ struct Step {
 }
 
 impl Ring {
-    #[must_use]
     pub fn survives(&self) -> Survives {
         let state = self.control.state();
         let live = self.cluster.reached();

@@ -60,7 +60,6 @@ pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>
 }
 
 /// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt to both at once.
-#[must_use]
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     let text = ascii_text(key_file);
     let post_quantum = |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());

@@ -18,7 +18,6 @@ impl Default for DiskShare {
 
 impl DiskShare {
     /// The limit on a disk of `disk_bytes`.
-    #[must_use]
     pub fn bytes(self, disk_bytes: u64) -> u64 {
         match self {
             Self::Percent(percent) => disk_bytes / 100 * u64::from(percent),
@@ -26,7 +25,6 @@ impl DiskShare {
         }
     }
 
-    #[must_use]
     pub fn is_zero(self) -> bool {
         matches!(self, Self::Percent(0) | Self::Bytes(0))
     }

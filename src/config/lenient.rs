@@ -8,7 +8,6 @@ use toml_edit::Document;
 use crate::{INSTALLED_DATA, file_of, text_of, text_of_file};
 
 /// The data directory by the first of these that says it: flags, environment, a line of the file; else where it is installed.
-#[must_use]
 pub fn data(
     file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,

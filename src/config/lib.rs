@@ -257,7 +257,6 @@ impl Config {
     }
 
     /// These values, with those of `other` where a reload may change them.
-    #[must_use]
     pub fn with_live_values_of(&self, other: &Self) -> Self {
         let mut values = self.values.clone();
         for key in KEYS.iter().filter(|key| key.live) {
@@ -269,20 +268,17 @@ impl Config {
     }
 
     /// The keys that have another value in `other`.
-    #[must_use]
     pub fn differing(&self, other: &Self) -> Vec<&'static str> {
         let names = KEYS.iter().map(|key| key.name);
         names.filter(|name| self.value(name) != other.value(name)).collect()
     }
 
     /// The data directory.
-    #[must_use]
     pub fn data(&self) -> PathBuf {
         self.value("data").into()
     }
 
     /// The node's name; the host's where none is given.
-    #[must_use]
     pub fn name(&self) -> String {
         let given = self.value("name");
         if !given.is_empty() {
@@ -294,49 +290,41 @@ impl Config {
     }
 
     /// Addresses for devices and programs.
-    #[must_use]
     pub fn listen(&self) -> Vec<Listen> {
         words(self.value("listen")).filter_map(|url| Listen::parse(url).ok()).collect()
     }
 
     /// Further names and addresses for the node's own certificate.
-    #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.list("names")
     }
 
     /// `HOST:PORT` of what tasks may call besides this machine.
-    #[must_use]
     pub fn may_call(&self) -> Vec<String> {
         self.list("may_call")
     }
 
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
-    #[must_use]
     pub fn token_volume(&self) -> u64 {
         ringfort_base::size::parse_limit(self.value("token_volume")).unwrap_or(0)
     }
 
     /// The directory whose files sources may import.
-    #[must_use]
     pub fn import_dir(&self) -> Option<PathBuf> {
         Some(self.value("import_dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from)
     }
 
     /// Origins of web pages that may use the data routes.
-    #[must_use]
     pub fn cors_origins(&self) -> Vec<String> {
         self.list("cors_origins")
     }
 
     /// The most content that one TLS record carries to a client, if the operator set a limit.
-    #[must_use]
     pub fn tls_record_bytes(&self) -> Option<usize> {
         self.given("tls_record_bytes").and_then(|bytes| bytes.parse().ok())
     }
 
     /// The file that values came from, if any did.
-    #[must_use]
     pub fn file(&self) -> Option<&Path> {
         self.values.values().find_map(|(_, source)| match source {
             Source::File(path, _) => Some(path.as_path()),
@@ -358,7 +346,6 @@ impl Config {
     }
 
     /// The local control socket.
-    #[must_use]
     pub fn control_socket(&self) -> PathBuf {
         match self.value("control_socket") {
             "" => control_socket_of(&self.data()),
@@ -367,31 +354,26 @@ impl Config {
     }
 
     /// Where other nodes are listened to.
-    #[must_use]
     pub fn peer_listen(&self) -> Option<SocketAddr> {
         self.value("peer_listen").parse().ok()
     }
 
     /// Where other nodes reach this one, where that is not where it listens.
-    #[must_use]
     pub fn advertise(&self) -> Vec<String> {
         self.list("advertise")
     }
 
     /// What fails together with this node, where somebody said so.
-    #[must_use]
     pub fn zone(&self) -> Option<String> {
         self.given("zone").map(str::to_owned)
     }
 
     /// The share of this node, where somebody said so.
-    #[must_use]
     pub fn weight(&self) -> Option<u32> {
         self.given("weight").and_then(|weight| weight.parse().ok())
     }
 
     /// Whether plans wait for an operator, where somebody said so.
-    #[must_use]
     pub fn plans_wait(&self) -> Option<bool> {
         self.given("layout_commit").map(|who| who == "manual")
     }
@@ -402,30 +384,25 @@ impl Config {
     }
 
     /// Free bytes below which writes are refused.
-    #[must_use]
     pub fn disk_reserve(&self) -> u64 {
         ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
     /// The most that change logs take; none: a share of the disk.
-    #[must_use]
     pub fn log_bytes_max(&self) -> Option<u64> {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
     /// When and where backups are made, if `backup_dir` names a directory.
-    #[must_use]
     pub fn backups(&self) -> Option<Schedule> {
         self.backup_schedule(self.given("backup_dir").filter(|dir| !["", shared::BACKUPS_OFF].contains(dir))?.into())
     }
 
     /// Whether backups go into the data directory, because nobody has chosen a place or turned them off.
-    #[must_use]
     pub fn has_default_backups(&self) -> bool {
         self.given("backup_dir").is_none() && self.value("backup_s3_url").is_empty() && !self.backup_space().is_zero()
     }
 
-    #[must_use]
     pub fn backup_space(&self) -> DiskShare {
         self.value("backup_space").parse().unwrap_or_default()
     }
@@ -437,50 +414,42 @@ impl Config {
     }
 
     /// The items of a comma-separated value.
-    #[must_use]
     pub fn list(&self, name: &str) -> Vec<String> {
         words(self.value(name)).map(str::to_owned).collect()
     }
 
     /// The vendor's list of releases.
-    #[must_use]
     pub fn update_url(&self) -> Option<String> {
         self.named("update_url")
     }
 
     /// Where diagnostics bundles may be sent.
-    #[must_use]
     pub fn support_url(&self) -> Option<String> {
         self.named("support_url")
     }
 
     /// To whom they are encrypted.
-    #[must_use]
     pub fn support_key(&self) -> Option<age_key::AgeKey> {
         self.value("support_key").trim().parse().ok()
     }
 
     /// The proxy to the vendor, and the authorities that its servers are checked by, where they are named.
-    #[must_use]
     pub fn way_out(&self) -> (Option<String>, Option<String>) {
         (self.named("update_proxy"), self.named("update_ca"))
     }
 
     /// A value that is no more than a text, where there is one.
-    #[must_use]
     pub fn named(&self, name: &str) -> Option<String> {
         Some(self.value(name)).filter(|value| !value.is_empty()).map(str::to_owned)
     }
 
     /// What is logged.
-    #[must_use]
     pub fn log(&self) -> &str {
         self.value("log")
     }
 }
 
 /// Where the control socket of a data directory is by default.
-#[must_use]
 pub fn control_socket_of(data: &Path) -> PathBuf {
     if data == Path::new(INSTALLED_DATA) { INSTALLED_SOCKET.into() } else { data.join("ctl.sock") }
 }
@@ -494,7 +463,6 @@ fn file_of(environment: &[(OsString, OsString)], flags: &[(&'static str, String)
 }
 
 /// The one in a data directory, where there is one; else the machine's.
-#[must_use]
 pub fn file_beside(data: &Path) -> PathBuf {
     let own = data.join(FILE);
     if own.exists() { own } else { DEFAULT_FILE.into() }

@@ -95,13 +95,11 @@ pub fn keys() -> impl Iterator<Item = (&'static str, Group)> {
 }
 
 /// The group of this name, or the one with this key.
-#[must_use]
 pub fn group(name: &str) -> Option<Group> {
     GROUPS.into_iter().find(|group| group.name == name || group.keys.contains(&name))
 }
 
 /// The default and the help of a shared key.
-#[must_use]
 pub fn about(name: &str) -> (&'static str, &'static str) {
     let key = KEYS.iter().find(|key| key.name == name);
     let of_password = if name == OIDC_SECRET {
@@ -115,7 +113,6 @@ pub fn about(name: &str) -> (&'static str, &'static str) {
 }
 
 /// Why a key cannot be set for the cluster.
-#[must_use]
 pub fn why_not_shared(name: &str) -> String {
     if KEYS.iter().any(|key| key.name == name) {
         return format!("`{name}` belongs to one machine; set it in that machine's `ringfort.toml`");
@@ -125,7 +122,6 @@ pub fn why_not_shared(name: &str) -> String {
 }
 
 /// The format level at which every machine heeds this setting.
-#[must_use]
 pub fn level(key: &str, value: &str) -> Level {
     let is_plain_relay = key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
     if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
@@ -136,24 +132,20 @@ pub fn level(key: &str, value: &str) -> Level {
 }
 
 /// Whether a key can be set and never read.
-#[must_use]
 pub fn is_password(key: &str) -> bool {
     [MAIL_PASSWORD, OIDC_SECRET, S3_SECRET].contains(&key)
 }
 
-#[must_use]
 pub fn is_pem(value: &str) -> bool {
     value.contains(PEM)
 }
 
 /// A value without the passwords and signatures of its addresses; `None` for a password.
-#[must_use]
 pub fn public(key: &str, value: &str) -> Option<String> {
     (!is_password(key)).then(|| if is_pem(value) { value.to_owned() } else { redact::addresses(value) })
 }
 
 /// The same on one line.
-#[must_use]
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
         return redact::addresses(value);
@@ -168,7 +160,6 @@ pub fn short(value: &str) -> String {
 }
 
 /// A change of a key for the audit, without secrets.
-#[must_use]
 pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
     if is_password(key) {
         return format!("`{key}` is {}", if new.is_empty() { "removed" } else { "set" });
@@ -229,7 +220,6 @@ impl Config {
     }
 
     /// The cluster's settings where this machine sets nothing itself. Values that this release rejects are left out.
-    #[must_use]
     pub fn with_cluster(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
@@ -243,13 +233,11 @@ impl Config {
     }
 
     /// What differs in `next`, for the audit.
-    #[must_use]
     pub fn changes_to(&self, next: &Self) -> Vec<String> {
         self.differing(next).into_iter().map(|key| change_in_words(key, self.value(key), next.value(key))).collect()
     }
 
     /// Whether the value in force is the cluster's.
-    #[must_use]
     pub fn is_of_cluster(&self, key: &str) -> bool {
         self.values.get(key).is_some_and(|(_, source)| *source == Source::Cluster)
     }

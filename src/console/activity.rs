@@ -50,7 +50,6 @@ impl Search {
     }
 
     /// As parameters of an address: the pages of each kind take the same.
-    #[must_use]
     pub fn query(&self) -> String {
         let node = self.node.map(|node| node.to_string()).unwrap_or_default();
         format!("text={}&since={}&node={node}", show::escaped(&self.text), show::escaped(&self.since))

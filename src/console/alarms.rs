@@ -36,13 +36,11 @@ pub struct AlarmView {
 }
 
 /// The alarms that one machine sees.
-#[must_use]
 pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
     views(&alarms.iter().map(AlarmDocument::from).collect::<Vec<_>>(), names)
 }
 
 /// The alarms of all machines.
-#[must_use]
 pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
     views(&told.iter().map(|told| told.alarm.clone()).collect::<Vec<_>>(), names)
 }

@@ -32,7 +32,6 @@ fn version(file: &EmbeddedFile) -> String {
 }
 
 /// Where a page finds a file: `/static/0123456789ab/console.css`.
-#[must_use]
 pub fn url(name: &str) -> String {
     let version = Static::get(name).map_or_else(|| "absent".to_owned(), |file| version(&file));
     format!("/static/{version}/{name}")

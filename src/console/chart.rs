@@ -32,7 +32,6 @@ pub enum Unit {
 
 impl Unit {
     /// A figure in words.
-    #[must_use]
     pub fn words(self, value: f64) -> String {
         match self {
             Self::PerSecond if value > 0.0 && value < 10.0 => format!("{value:.1}/s"),
@@ -44,7 +43,6 @@ impl Unit {
     }
 
     /// Its name for script.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::PerSecond => "rate",
@@ -138,14 +136,12 @@ pub struct Row {
 
 impl Chart {
     /// Whether there is nothing to be seen.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.paths.iter().all(|drawn| drawn.path.is_empty())
     }
 }
 
 /// Draws it.
-#[must_use]
 pub fn draw(plot: &Plot) -> Chart {
     let values = plot.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
     let highest = values.fold(0.0, f64::max);

@@ -149,14 +149,12 @@ impl FilterForm {
     }
 
     /// One of them by name, as it is shown: an address may have been made by somebody else.
-    #[must_use]
     pub fn get(&self, name: &str) -> String {
         let named = crashes::PARAMETERS.into_iter().zip(&self.0).find(|(known, _)| *known == name);
         named.map(|(_, value)| text::one_line(value)).unwrap_or_default()
     }
 
     /// Whether nothing is filtered.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(String::is_empty)
     }
@@ -166,7 +164,6 @@ impl FilterForm {
     }
 
     /// As parameters of an address.
-    #[must_use]
     pub fn query(&self) -> String {
         let given = crashes::PARAMETERS.into_iter().zip(&self.0).filter(|(_, value)| !value.is_empty());
         let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
@@ -193,7 +190,6 @@ fn grouped(views: Vec<CrashView>) -> Vec<Group> {
 }
 
 /// The beginning of a reason.
-#[must_use]
 pub fn begin(reason: &str) -> String {
     match reason.char_indices().nth(REASON_CHARS) {
         Some((at, _)) => format!("{}…", reason.get(..at).unwrap_or_default()),
@@ -202,21 +198,18 @@ pub fn begin(reason: &str) -> String {
 }
 
 /// The first clause of a reason, as the name of its cause.
-#[must_use]
 pub fn headline(reason: &str) -> String {
     let clause = reason.split([';', '\n']).next().unwrap_or_default();
     show::sentence(&begin(clause)).trim_end_matches('.').to_owned()
 }
 
 /// The rest of a reason after its [`headline`].
-#[must_use]
 pub fn details(reason: &str) -> Option<String> {
     let (_, rest) = reason.split_once([';', '\n'])?;
     Some(show::sentence(&begin(rest.trim())))
 }
 
 /// How a process ended, for people.
-#[must_use]
 pub fn words(kind: &Kind) -> &'static str {
     match kind {
         Kind::Panic => "error in the program",

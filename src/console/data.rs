@@ -80,20 +80,17 @@ pub const DELETE: &str = "/data/{bucket}/delete";
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Bytes in an address.
-#[must_use]
 pub fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, PLAIN).to_string()
 }
 
 /// Where a bucket is shown.
-#[must_use]
 pub fn bucket_url(bucket: &str) -> String {
     // The wizard's address is a bucket's name too: written otherwise, it means the bucket.
     if bucket == "new" { "/data/%6eew".to_owned() } else { format!("/data/{}", escape(bucket.as_bytes())) }
 }
 
 /// Where one key is shown, or something is done with it.
-#[must_use]
 pub fn key_url(bucket: &str, what: &str, key: &[u8]) -> String {
     format!("{}/{what}?k={}", bucket_url(bucket), escape(key))
 }
@@ -102,7 +99,6 @@ pub fn key_url(bucket: &str, what: &str, key: &[u8]) -> String {
 const ADDRESSES_OF_A_KEY: usize = 10;
 
 /// Bytes that the page of a key has for its values and an editor.
-#[must_use]
 pub fn body_bytes(bucket: &str, key: &Key) -> usize {
     PAGE_KEY_BYTES_MAX.saturating_sub(ADDRESSES_OF_A_KEY * key_url(bucket, "delete", key.as_bytes()).len())
 }
@@ -132,7 +128,6 @@ pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
 
 /// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands around it, or is no
 /// text. Two keys are never shown alike.
-#[must_use]
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -156,13 +151,11 @@ pub fn shown(bytes: &[u8]) -> String {
 }
 
 /// The beginning of a long key, for lists.
-#[must_use]
 pub fn shown_short(bytes: &[u8]) -> String {
     shown_within(bytes, 120)
 }
 
 /// The same with so many letters.
-#[must_use]
 pub fn shown_within(bytes: &[u8], letters_max: usize) -> String {
     let whole = shown(bytes);
     match whole.char_indices().nth(letters_max) {

@@ -127,18 +127,15 @@ impl Form {
     }
 
     /// A field's text, empty where it is missing; the first one where it is repeated.
-    #[must_use]
     pub fn text(&self, name: &str) -> &str {
         self.0.iter().find(|(field, _)| field == name).map_or("", |(_, value)| value)
     }
 
     /// A field's text without outer spaces, unless that is empty.
-    #[must_use]
     pub fn given(&self, name: &str) -> Option<&str> {
         Some(self.text(name).trim()).filter(|text| !text.is_empty())
     }
 
-    #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.names().any(|field| field == name)
     }
@@ -187,7 +184,6 @@ pub fn name_is_taken(what: &str, name: &str) -> Problem {
 }
 
 /// Whether a text area came back as it was shown. A browser sends each kind of line end as CR LF.
-#[must_use]
 pub fn is_same_text(sent: &str, shown: &str) -> bool {
     with_lf(sent) == with_lf(shown)
 }

@@ -242,7 +242,6 @@ fn routes() -> Vec<Route> {
 }
 
 /// The console's routes and middleware, for the HTTP server.
-#[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route>> = OnceLock::new();
     RouteSet { rows: ROWS.get_or_init(routes), layers, refuse: page::refuse_at_the_gate, under: "/" }

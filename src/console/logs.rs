@@ -89,14 +89,12 @@ impl FilterForm {
     }
 
     /// A filter's value, sanitized for display, because the URL may come from an untrusted link.
-    #[must_use]
     pub fn get(&self, name: &str) -> String {
         let named = FILTERS.into_iter().zip(&self.0).find(|(known, _)| *known == name);
         named.map(|(_, value)| text::one_line(value)).unwrap_or_default()
     }
 
     /// Whether no filter is set.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(String::is_empty)
     }
@@ -133,7 +131,6 @@ impl FilterForm {
     }
 
     /// The filters as a URL query string.
-    #[must_use]
     pub fn query(&self) -> String {
         let given = FILTERS.into_iter().zip(&self.0).filter(|(_, value)| !value.is_empty());
         let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
@@ -153,7 +150,6 @@ pub(super) struct Row {
 }
 
 /// The CSS class and icon name for a log level.
-#[must_use]
 pub fn level_style(level: &Level) -> (&'static str, &'static str) {
     match level {
         Level::Error => ("bad", "bad"),
@@ -247,7 +243,6 @@ pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) ->
 }
 
 /// The names of the query parameters that the page accepts.
-#[must_use]
 pub fn parameter_names() -> Vec<&'static str> {
     FILTERS.into_iter().chain(["before"]).collect()
 }

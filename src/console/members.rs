@@ -70,13 +70,11 @@ impl Choice {
     }
 
     /// What is looked for.
-    #[must_use]
     pub fn find(&self) -> &str {
         &self.find
     }
 
     /// Whether only those are shown that need a look.
-    #[must_use]
     pub fn trouble(&self) -> bool {
         self.trouble
     }
@@ -114,25 +112,21 @@ pub struct Lines {
 
 impl Lines {
     /// To paste.
-    #[must_use]
     pub fn commands(&self) -> &[String] {
         &self.commands
     }
 
     /// Until when they are good.
-    #[must_use]
     pub fn expires(&self) -> &str {
         &self.expires
     }
 
     /// What the new machines have to reach.
-    #[must_use]
     pub fn seeds(&self) -> &[String] {
         &self.seeds
     }
 
     /// Who reaches the new machines, as a sentence.
-    #[must_use]
     pub fn devices(&self) -> &str {
         &self.devices
     }
@@ -169,7 +163,6 @@ pub struct Light {
 
 impl Light {
     /// Whether this [`state`] is one of a machine that does not answer.
-    #[must_use]
     pub fn is_absent(self) -> bool {
         matches!(self.word, "down" | "stopped" | "not answering")
     }
@@ -206,7 +199,6 @@ pub struct Row {
 }
 
 /// Whether it lives.
-#[must_use]
 pub fn state(member: &MemberView) -> Light {
     let (kind, icon, word) = match (member.state.as_str(), member.part) {
         ("up", MemberState::Leaving) => ("warn", "clock", "leaving"),
@@ -222,7 +214,6 @@ pub fn state(member: &MemberView) -> Light {
 }
 
 /// How it was seen before, in the same words.
-#[must_use]
 pub fn past_state(state: &str) -> &str {
     match state {
         "suspect" => "not answering",
@@ -231,7 +222,6 @@ pub fn past_state(state: &str) -> &str {
 }
 
 /// First light: whether it is reached.
-#[must_use]
 pub fn link(member: &MemberView) -> Light {
     let (kind, icon, word) = match member.link.as_str() {
         "good" => ("ok", "ok", "connected"),
@@ -242,7 +232,6 @@ pub fn link(member: &MemberView) -> Light {
 }
 
 /// Second light: whether it takes devices.
-#[must_use]
 pub fn serving(member: &MemberView) -> Light {
     // What it said last is not true of one that is down.
     let is_there = matches!(member.state.as_str(), "up" | "suspect");
@@ -258,7 +247,6 @@ pub fn serving(member: &MemberView) -> Light {
 }
 
 /// Why a machine is as it is, in one sentence.
-#[must_use]
 pub fn why(member: &MemberView) -> String {
     if member.part == MemberState::Leaving && member.state == "up" {
         return "It leaves once the other machines have its data.".to_owned();
@@ -267,19 +255,16 @@ pub fn why(member: &MemberView) -> String {
 }
 
 /// Why devices are asked to go elsewhere, where that is so now.
-#[must_use]
 pub fn drain(member: &MemberView) -> Option<DrainView> {
     member.drain.clone().filter(|_| matches!(member.state.as_str(), "up" | "suspect"))
 }
 
 /// Whether a disk is nearly full.
-#[must_use]
 pub fn is_low(figures: &FiguresView) -> bool {
     figures.disk_total > 0 && figures.disk_free.saturating_mul(100) / figures.disk_total < DISK_LOW_PERCENT
 }
 
 /// Per cent of a disk that are used.
-#[must_use]
 pub fn used_percent(figures: &FiguresView) -> u64 {
     let used = figures.disk_total.saturating_sub(figures.disk_free);
     used.saturating_mul(100).checked_div(figures.disk_total).unwrap_or(0)
@@ -432,7 +417,6 @@ pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answe
 }
 
 /// Says that the history of machines which have left is missing. `None` if none has left.
-#[must_use]
 pub fn departed_note(node: &Node, history: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 

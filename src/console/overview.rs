@@ -283,7 +283,6 @@ fn first_command(node: &Node) -> String {
 }
 
 /// What a device would send, about a place in the data.
-#[must_use]
 pub fn command(node: &Node, what: &str, place: &str) -> String {
     let url = node.addresses.first_to_open().unwrap_or_default();
     // No device knows the authority of a new cluster.

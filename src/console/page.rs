@@ -80,7 +80,6 @@ impl Theme {
     pub const ALL: [Self; 3] = [Self::Auto, Self::Light, Self::Dark];
 
     /// As in the cookie and the document.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Auto => "auto",
@@ -90,7 +89,6 @@ impl Theme {
     }
 
     /// For people.
-    #[must_use]
     pub fn label(self) -> &'static str {
         match self {
             Self::Auto => "Auto",
@@ -104,7 +102,6 @@ impl Theme {
     }
 
     /// The theme with this name.
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|theme| theme.name() == name)
     }
@@ -132,7 +129,6 @@ pub struct Visit {
 
 impl Visit {
     /// What a request says about its visitor.
-    #[must_use]
     pub fn of(uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
         let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
@@ -192,7 +188,6 @@ pub struct Page {
 
 impl Page {
     /// The frame of one page.
-    #[must_use]
     pub fn new(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
         let observes = visit.caller.may(Need::Observe) && !visit.caller.is_limited();
         // A device's token opens no page; a person keeps the way out, and to the password.
@@ -240,49 +235,41 @@ impl Page {
     }
 
     /// The frame of a page that is rendered again at every beat.
-    #[must_use]
     pub fn live(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
         Self { is_live: !visit.is_snapshot, ..Self::new(node, visit, section, title) }
     }
 
     /// The URL of the page's events.
-    #[must_use]
     pub fn stream(&self) -> String {
         if self.is_live { format!("{LIVE_PATH}?page={}", show::escaped(&self.here)) } else { LIVE_PATH.to_owned() }
     }
 
     /// The sections that the visitor may open.
-    #[must_use]
     pub fn menu(&self) -> Vec<Entry> {
         if self.observes { navigation::menu(&self.caller) } else { Vec::new() }
     }
 
     /// The tabs of this page's section. The page of a single item has none.
-    #[must_use]
     pub fn tabs(&self) -> Option<Tabs> {
         self.observes.then(|| Tabs::of(self.section, &self.title, &self.caller, &self.unused)).flatten()
     }
 
     /// The worst of what is wrong: what follows from a lesser thing may be.
-    #[must_use]
     pub fn worst(&self) -> Option<&Alarm> {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
     /// What follows from another alarm is none of its own for whoever has to act.
-    #[must_use]
     pub fn alarm_count(&self) -> u64 {
         self.alarms.iter().filter(|alarm| alarm.follows_from.is_none()).count().max(1) as u64
     }
 
     /// Why the badge does not say more.
-    #[must_use]
     pub fn why(&self) -> String {
         show::sentence(&self.survives.reason)
     }
 
     /// How many machines may go at once, in words.
-    #[must_use]
     pub fn can_lose(&self) -> String {
         match self.survives.machines {
             0 => "Cannot lose a machine now".to_owned(),
@@ -291,32 +278,27 @@ impl Page {
         }
     }
 
-    #[must_use]
     pub fn lacks_quorum(&self) -> bool {
         self.alarms.iter().any(|alarm| alarm.code == Code::NoQuorum)
     }
 
     /// What to do to survive more.
-    #[must_use]
     pub fn next(&self) -> String {
         show::sentence(&self.survives.next)
     }
 
     /// Whether somebody is signed in.
-    #[must_use]
     pub fn signed_in(&self) -> bool {
         !self.user.is_empty()
     }
 
     /// Whether the visitor may change data.
-    #[must_use]
     pub fn writes_data(&self) -> bool {
         self.caller.may(Need::Data)
     }
 }
 
 /// How an alarm is drawn.
-#[must_use]
 pub fn kind(alarm: &Alarm) -> &'static str {
     if alarm.severity == Severity::Critical { "bad" } else { "warn" }
 }
@@ -376,7 +358,6 @@ pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static
 }
 
 /// After a change: the browser asks for `to`, so that a reload repeats nothing.
-#[must_use]
 pub fn see_other(to: &str) -> Response {
     let location = HeaderValue::from_bytes(to.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
@@ -484,7 +465,6 @@ pub(super) fn heading(status: StatusCode) -> &'static str {
 }
 
 /// Adds the headers of every answer of the console.
-#[must_use]
 pub fn lock_down(mut response: Response) -> Response {
     for (name, value) in HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));

@@ -71,7 +71,6 @@ fn routes() -> Vec<Route<Rescue>> {
 }
 
 /// The rescue console's routes and middleware, for the HTTP server.
-#[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
@@ -98,7 +97,6 @@ pub struct Frame {
 
 impl Frame {
     /// The frame of one page.
-    #[must_use]
     pub fn new(rescue: &Rescue, visit: &Visit, tab: &'static str, title: impl Into<String>) -> Self {
         let is_signed_in = visit.caller.may(Need::SignedIn);
         Self {
@@ -112,14 +110,12 @@ impl Frame {
     }
 
     /// Whether somebody is signed in.
-    #[must_use]
     pub fn signed_in(&self) -> bool {
         !self.user.is_empty()
     }
 }
 
 /// The CSS class for a verdict.
-#[must_use]
 pub fn verdict_class(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Ok => "ok",

@@ -88,7 +88,6 @@ struct Ring {
 }
 
 /// Where it is shown where a key is.
-#[must_use]
 pub fn where_url(bucket: &str, key: &[u8]) -> String {
     format!("{RING}?bucket={}&key={}#where", data::escape(bucket.as_bytes()), data::escape(key))
 }
@@ -213,7 +212,6 @@ fn sentence(
 
 /// The parts of which a machine is to hold a copy that it does not have yet. Unlike [`TransferView::partitions`], this
 /// counts what the column "Parts" counts.
-#[must_use]
 pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
     let is_due = |partition: &&PartitionView| {
         let target = partition.next.as_ref().unwrap_or(&partition.now);
@@ -257,7 +255,6 @@ fn of_partition(
 }
 
 /// How many may be lost, in words.
-#[must_use]
 pub fn margins(margins: &Margins) -> String {
     let count = |left: Option<usize>, one: &str, many: &str| match left {
         Some(0) => format!("no {one}"),

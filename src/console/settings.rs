@@ -21,7 +21,6 @@ pub mod updates;
 pub mod users;
 
 /// What a scope opens, for people.
-#[must_use]
 pub fn about(scope: &Scope) -> &'static str {
     match scope {
         Scope::DeviceRead => "Read values. For devices.",

@@ -11,14 +11,12 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{count, duration};
 
 /// `1 machine`, `2 machines`.
-#[must_use]
 pub fn plural(number: impl Borrow<u64>, one: &str, many: &str) -> String {
     let number = *number.borrow();
     format!("{} {}", count(number), if number == 1 { one } else { many })
 }
 
 /// `2026-11-20 15:36:30 UTC` for an RFC 3339 instant of ours.
-#[must_use]
 pub fn utc(at: &str) -> String {
     match (at.get(..10), at.get(11..19)) {
         (Some(day), Some(clock)) => format!("{day} {clock} UTC"),
@@ -27,13 +25,11 @@ pub fn utc(at: &str) -> String {
 }
 
 /// `15:36:30` for an RFC 3339 instant of ours, in UTC.
-#[must_use]
 pub fn clock(at: &str) -> &str {
     at.get(11..19).unwrap_or(at)
 }
 
 /// `2 min ago` for an RFC 3339 instant of ours; `in 2 min` where it is still to come.
-#[must_use]
 pub fn ago(at: &str) -> String {
     match time::parse_rfc3339(at) {
         Some(at_ms) => age(at_ms, WallTime::now().as_millis()),
@@ -42,7 +38,6 @@ pub fn ago(at: &str) -> String {
 }
 
 /// `2 min` for an RFC 3339 instant of ours: how long something has lasted since then.
-#[must_use]
 pub fn lasts(at: &str) -> String {
     time::parse_rfc3339(at)
         .map_or_else(|| at.to_owned(), |at_ms| duration(WallTime::from_millis(at_ms).elapsed().as_secs()))
@@ -59,7 +54,6 @@ fn age(at_ms: u64, now_ms: u64) -> String {
 }
 
 /// The class of a machine's colour. It follows from the number alone, so it stays when other machines come and go.
-#[must_use]
 pub fn colour(machine: impl Borrow<u64>) -> &'static str {
     match machine.borrow() % 7 {
         1 => "m1",
@@ -73,13 +67,11 @@ pub fn colour(machine: impl Borrow<u64>) -> &'static str {
 }
 
 /// A name as one segment of a path or one value of a query.
-#[must_use]
 pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
 /// Capitalises an error message and ends it with a full stop. An author's name before a colon stays as it is.
-#[must_use]
 pub fn sentence(text: &str) -> String {
     let is_name = text.split(' ').next().is_some_and(|word| word.ends_with(':'));
     let mut letters = text.chars();
@@ -94,7 +86,6 @@ pub fn sentence(text: &str) -> String {
 pub struct Prose(String);
 
 impl Prose {
-    #[must_use]
     pub fn of(text: &str) -> Self {
         Self(text.to_owned())
     }
@@ -164,7 +155,6 @@ impl<T: Message + ?Sized> Message for &T {
 }
 
 /// A message, escaped, with what stands between backticks set as code.
-#[must_use]
 pub fn with_code(message: impl Message) -> Safe<String> {
     Safe(message.html())
 }

@@ -94,7 +94,6 @@ fn explain(error: &multer::Error) -> String {
 }
 
 impl Upload {
-    #[must_use]
     pub fn is_announced(headers: &HeaderMap) -> bool {
         boundary(headers).is_some()
     }
@@ -135,20 +134,17 @@ impl Upload {
     }
 
     /// The name that the browser gives the file; empty if none was chosen.
-    #[must_use]
     pub fn file_name(&self) -> &str {
         self.file.as_ref().and_then(Field::file_name).unwrap_or_default()
     }
 
     /// The type that the browser gives the file.
-    #[must_use]
     pub fn content_type(&self) -> String {
         let given = self.file.as_ref().and_then(Field::content_type).map(|given| given.essence_str());
         given.filter(|given| check_content_type(given).is_ok()).unwrap_or("application/octet-stream").to_owned()
     }
 
     /// The file's bytes. A form without a file gives an error.
-    #[must_use]
     pub fn file(mut self) -> Pieces {
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         self.feed.bytes_left = usize::MAX;

@@ -23,13 +23,11 @@ use ringfort_base::time;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The copy that belongs to a control directory.
-#[must_use]
 pub fn path(dir: &Path) -> PathBuf {
     dir.with_extension("copy")
 }
 
 /// `None` if the copy is missing, unreadable or of another cluster. The next start writes it again.
-#[must_use]
 pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
     let copy = snapshot::decode(&std::fs::read(path(dir)).ok()?).ok()?;
     copy.state.birth.as_ref().is_some_and(|birth| birth.cluster == cluster).then_some(copy)

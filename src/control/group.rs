@@ -249,32 +249,27 @@ impl Group {
     }
 
     /// Set this before any peer can reach the group.
-    #[must_use]
     pub fn level_mark(&self) -> &LevelMark {
         &self.0.log.level_mark
     }
 
     /// Publishes each new state. It never goes back while the process runs.
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<View> {
         self.0.view.clone()
     }
 
     /// How long ago this node was last in contact with a leader that holds a majority, and had everything committed at
     /// that time. `None` if it never was.
-    #[must_use]
     pub fn contact(&self) -> Option<Duration> {
         self.0.contact()
     }
 
     /// The leader, if this node hears from one. It names itself only while a majority confirms it.
-    #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.0.leader().filter(|_| self.0.hears_leader()).map(NodeId)
     }
 
     /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
-    #[must_use]
     pub fn lead(&self) -> Option<(Ballot, Duration)> {
         let ballot = self.0.leads()?;
         let now = time::mono();
@@ -283,19 +278,16 @@ impl Group {
     }
 
     /// The voters that this node knows of. During a membership change, the new set.
-    #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         let members = self.0.members();
         members.voters.last().into_iter().flatten().copied().map(NodeId).collect()
     }
 
     /// Whether a node is a voter. During a membership change, both sets count.
-    #[must_use]
     pub fn votes(&self, node: NodeId) -> bool {
         self.0.members().nodes().iter().any(|voters| voters.contains(&node))
     }
 
-    #[must_use]
     pub fn status(&self) -> Status {
         self.0.status()
     }
@@ -309,13 +301,11 @@ impl Group {
     }
 
     /// Whether a wait that began at `since` should go on past its timeout, because large entries are still arriving.
-    #[must_use]
     pub fn is_worth_waiting(&self, since: Instant) -> bool {
         self.0.is_worth_waiting(since)
     }
 
     /// The bytes per second of the last large request to a node, if that was recent.
-    #[must_use]
     pub fn throughput(&self, node: NodeId) -> Option<u64> {
         self.0.link.throughput(node)
     }

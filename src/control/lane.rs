@@ -75,12 +75,10 @@ struct PeerLink {
 }
 
 impl Link {
-    #[must_use]
     pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, log: Log, matched: Arc<Matched>) -> Self {
         Self { lane, view, log, matched, peers: Mutex::default() }
     }
 
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.view.borrow().state.generation
     }
@@ -97,7 +95,6 @@ impl Link {
     }
 
     /// The bytes per second of the last large request to a peer, if that was recent.
-    #[must_use]
     pub fn throughput(&self, to: NodeId) -> Option<u64> {
         self.peers.lock().get(&to)?.transfers.throughput()
     }

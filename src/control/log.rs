@@ -105,25 +105,21 @@ impl Log {
         ))
     }
 
-    #[must_use]
     pub fn last(&self) -> Option<Id> {
         lock(&self.kept).last()
     }
 
     /// The last entry known to be committed.
-    #[must_use]
     pub fn committed(&self) -> Option<Id> {
         lock(&self.kept).committed
     }
 
     /// See [`LogCache::lineage`].
-    #[must_use]
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
         lock(&self.kept).lineage(state, applied)
     }
 
     /// This node's last vote.
-    #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
         lock(&self.kept).ballot
     }
@@ -137,24 +133,20 @@ impl Log {
     }
 
     /// The latest membership in the retained entries, if they have one.
-    #[must_use]
     pub fn members(&self) -> Option<Members> {
         lock(&self.kept).members().cloned()
     }
 
-    #[must_use]
     pub fn durable_group(&self) -> u64 {
         self.journal.durable_group()
     }
 
     /// Bytes of records since the last snapshot, or since [`Log::begin_anew`].
-    #[must_use]
     pub fn logged(&self) -> u64 {
         lock(&self.kept).logged
     }
 
     /// Bytes of the entries that are not known to be committed.
-    #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         let kept = lock(&self.kept);
         kept.bytes_after(kept.committed)
@@ -165,7 +157,6 @@ impl Log {
     }
 
     /// How long the current write has been waiting for the disk.
-    #[must_use]
     pub fn stalled(&self) -> Duration {
         match self.writing_since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,

@@ -58,7 +58,6 @@ pub struct Machine {
 }
 
 impl Machine {
-    #[must_use]
     pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>, level_mark: LevelMark) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
         matched.set_members(from.membership.members.clone());
@@ -76,19 +75,16 @@ impl Machine {
         }
     }
 
-    #[must_use]
     pub fn watch(&self) -> watch::Receiver<View> {
         self.view.subscribe()
     }
 
     /// Set this flag once replay has finished.
-    #[must_use]
     pub fn live(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.live)
     }
 
     /// Turns true when the machine has stored the snapshot of another history, and has stopped.
-    #[must_use]
     pub fn must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }

@@ -40,7 +40,6 @@ struct Reach {
 }
 
 impl Matched {
-    #[must_use]
     pub fn new(me: u64) -> Self {
         Self { me, table: Mutex::default(), snapshot: watch::Sender::new(Reach::default()) }
     }
@@ -50,7 +49,6 @@ impl Matched {
     }
 
     /// Whether `node` is this node.
-    #[must_use]
     pub fn is_of(&self, node: u64) -> bool {
         self.me == node
     }
@@ -110,7 +108,6 @@ impl Matched {
     }
 
     /// When a majority last confirmed this ballot, measured by when the requests were sent. `None` if that is unknown.
-    #[must_use]
     pub fn held_since(&self, ballot: Ballot, members: &Members, now: Instant) -> Option<Instant> {
         let table = self.table();
         let heard = |node: u64| {

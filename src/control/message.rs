@@ -184,7 +184,6 @@ pub enum Role {
 }
 
 impl Role {
-    #[must_use]
     pub fn word(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -213,26 +212,22 @@ pub struct Status {
 }
 
 impl RequestFrame {
-    #[must_use]
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, QUESTION, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
-    #[must_use]
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
         bounded(bytes).and_then(|bytes| codec::unseal(VERSION, QUESTION, bytes).ok())
     }
 }
 
 impl ResponseFrame {
-    #[must_use]
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, ANSWER, self)
     }
 
     /// Returns `None` for an invalid or oversized frame.
-    #[must_use]
     pub fn unseal(bytes: &[u8]) -> Option<Self> {
         bounded(bytes).and_then(|bytes| codec::unseal(VERSION, ANSWER, bytes).ok())
     }

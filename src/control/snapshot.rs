@@ -39,7 +39,6 @@ struct Written<'a> {
     state: &'a State,
 }
 
-#[must_use]
 pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
     codec::seal(VERSION, CONTEXT, &Written { last, membership, state })
 }
@@ -83,12 +82,10 @@ enum WriterState {
 }
 
 impl Writer {
-    #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path, pen: Mutex::new(WriterState::Free), written: Arc::default() }
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }

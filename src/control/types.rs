@@ -86,13 +86,11 @@ pub struct Members {
 
 impl Members {
     /// A group of one.
-    #[must_use]
     pub fn sole(node: u64) -> Self {
         Self { voters: vec![BTreeSet::from([node])], learners: BTreeSet::new() }
     }
 
     /// Converts to openraft's type, or returns `None` if the membership is invalid.
-    #[must_use]
     pub fn membership(&self) -> Option<Membership<u64, EmptyNode>> {
         let voters: usize = self.voters.iter().map(BTreeSet::len).sum();
         let whole = (1..=2).contains(&self.voters.len()) && self.voters.iter().all(|set| !set.is_empty());
@@ -104,13 +102,11 @@ impl Members {
     }
 
     /// The voter sets as `NodeId`s.
-    #[must_use]
     pub fn nodes(&self) -> Vec<BTreeSet<NodeId>> {
         self.voters.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()
     }
 
     /// Whether the nodes that `of` accepts are a majority of every voter set.
-    #[must_use]
     pub fn is_majority(&self, of: impl Fn(u64) -> bool) -> bool {
         self.voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
     }
@@ -132,7 +128,6 @@ pub struct MembershipEntry {
 
 impl MembershipEntry {
     /// Converts to openraft's type, or returns `None` if the membership is invalid.
-    #[must_use]
     pub fn stored(&self) -> Option<StoredMembership<u64, EmptyNode>> {
         match self.id {
             None if self.members == Members::default() => Some(StoredMembership::default()),
@@ -175,7 +170,6 @@ impl From<&Entry<Types>> for Line {
 
 impl Line {
     /// Converts to openraft's type, or returns `None` if its membership is invalid.
-    #[must_use]
     pub fn entry(self) -> Option<Entry<Types>> {
         let payload = match self.content {
             Content::Blank => EntryPayload::Blank,

@@ -171,7 +171,6 @@ impl Alarms {
 
     /// The current alarms, including those that peers gossip about themselves. Causes precede their consequences, and
     /// the worst come first.
-    #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
         self.merged(self.unmerged_alarms())
     }

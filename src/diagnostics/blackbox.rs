@@ -298,7 +298,6 @@ impl BlackBox {
     }
 
     /// The log of this process. `None` in tools and tests that keep no log.
-    #[must_use]
     pub(crate) fn logs(&self) -> Option<&Logs> {
         self.logs.get()
     }

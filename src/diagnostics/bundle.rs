@@ -134,7 +134,6 @@ pub struct Bundle {
 
 impl Bundle {
     /// The view, with the table of pseudonyms if the caller is the maker or an admin.
-    #[must_use]
     pub fn view_for(&self, caller: &Caller) -> BundleView {
         // The maker may come back from another address, or in another session.
         let identity = |caller: &Caller| Caller { from: None, session: None, ..caller.clone() };
@@ -144,14 +143,12 @@ impl Bundle {
     }
 
     /// The file name.
-    #[must_use]
     pub fn name(&self) -> String {
         let ending = if self.view.encrypted { "zip.age" } else { "zip" };
         format!("ringfort-{}.{ending}", self.view.id)
     }
 
     /// Extracts one file, so that a user can review it before the bundle is sent.
-    #[must_use]
     pub fn file(&self, path: &str) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         ZipArchive::new(Cursor::new(&self.zip)).ok()?.by_name(path).ok()?.read_to_end(&mut bytes).ok()?;
@@ -245,7 +242,6 @@ impl Bundles {
     }
 
     /// The recent bundles of this node, newest first.
-    #[must_use]
     pub fn list(&self) -> Vec<Arc<Bundle>> {
         self.kept.lock().iter().cloned().collect()
     }

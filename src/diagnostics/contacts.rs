@@ -39,7 +39,6 @@ impl Contact {
         Self { address, purpose: purpose.to_owned(), proxy: None, allowed: true, machines: BTreeSet::new() }
     }
 
-    #[must_use]
     pub fn route(&self) -> String {
         match &self.proxy {
             _ if !self.allowed => "not allowed by may_call".to_owned(),
@@ -48,7 +47,6 @@ impl Contact {
         }
     }
 
-    #[must_use]
     pub fn machines_in_words(&self) -> String {
         Vec::from_iter(self.machines.iter().map(String::as_str)).join(", ")
     }

@@ -82,7 +82,6 @@ pub struct Examination {
 
 impl Examination {
     /// The worst verdict.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         let has = |verdict| self.checks.iter().any(|check| check.verdict == verdict);
         if has(Verdict::Fail) {

@@ -24,7 +24,6 @@ pub struct EventId {
 }
 
 impl EventId {
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(str::parse::<u64>);
         let node = parts.next()?.ok()?;
@@ -85,13 +84,11 @@ impl Timeline {
     }
 
     /// Signals each new event.
-    #[must_use]
     pub fn new_events(&self) -> watch::Receiver<u64> {
         self.last_seq.subscribe()
     }
 
     /// The kept events after `id`, or all of them without an id.
-    #[must_use]
     pub fn events_after(&self, id: Option<EventId>) -> Following {
         let this_run = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
         let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));

@@ -185,13 +185,11 @@ pub struct LogCounts {
 }
 
 /// Extracts from a line what the log's index needs.
-#[must_use]
 pub fn read_mark(line: &[u8]) -> Option<Mark> {
     let head = logline::head(line)?;
     Some(Mark { stamp: head.key.stamp.0, level: head.level.number(), marks: head.marks })
 }
 
-#[must_use]
 pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
@@ -206,7 +204,6 @@ pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
 
 impl Logs {
     /// The log receives nothing until [`Self::listen`], and writes no file until [`Self::keep`].
-    #[must_use]
     pub fn new() -> Self {
         let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
             (true, _) => Style::Terminal,
@@ -262,7 +259,6 @@ impl Logs {
         Ok(raised)
     }
 
-    #[must_use]
     pub fn raised(&self) -> Vec<Raised> {
         self.0.filter.lock().raised.clone()
     }
@@ -289,7 +285,6 @@ impl Logs {
     }
 
     /// The stamp for a line that is logged now.
-    #[must_use]
     pub fn stamp(&self) -> Stamp {
         let wall_ms = WallTime::now().as_millis();
         let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
@@ -336,18 +331,15 @@ impl Logs {
     }
 
     /// `None` before [`Self::keep`].
-    #[must_use]
     pub fn log(&self) -> Option<Reader> {
         self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
     /// Counts the batches written to the log.
-    #[must_use]
     pub fn written(&self) -> watch::Receiver<u64> {
         self.0.written.subscribe()
     }
 
-    #[must_use]
     pub fn counts(&self) -> LogCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let lost = count(&self.0.lost);

@@ -115,29 +115,24 @@ impl Rescue {
         }
     }
 
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.0.name
     }
 
-    #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.0.node
     }
 
     /// 0 if it is unknown.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.0.cluster
     }
 
     /// Whether this is the node's own name or one of the configured ones.
-    #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         self.0.names.iter().chain([&self.0.name]).any(|known| known.eq_ignore_ascii_case(name))
     }
 
-    #[must_use]
     pub fn handover(&self) -> &RescueHandover {
         &self.0.handover
     }
@@ -179,7 +174,6 @@ impl Rescue {
     }
 
     /// The progress of that check.
-    #[must_use]
     pub fn examined(&self) -> Option<ExaminingView> {
         self.examining().view()
     }

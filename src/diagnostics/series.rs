@@ -89,7 +89,6 @@ pub struct Sample {
 }
 
 impl Sample {
-    #[must_use]
     pub fn between(from: &Counters, to: &Counters) -> Self {
         let pairs = from.operations.iter().zip(&to.operations);
         let mut operations = [OperationSample::default(); OPERATION_COUNT];
@@ -107,7 +106,6 @@ impl Sample {
         }
     }
 
-    #[must_use]
     pub fn per_second(&self, count: u64) -> f64 {
         if self.span_ms == 0 { 0.0 } else { count as f64 * 1000.0 / self.span_ms as f64 }
     }
@@ -132,7 +130,6 @@ impl Sample {
 
 impl OperationSample {
     /// Merges two samples. The medians are averaged by count, and the higher p99 wins.
-    #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         let own_count = u64::from(self.count);
         let other_count = u64::from(other.count);
@@ -269,12 +266,10 @@ impl Series {
     }
 
     /// The last minute as one sample, or the time since the start if that is shorter.
-    #[must_use]
     pub fn last_minute(&self) -> Option<Sample> {
         Some(Sample::between(self.recent.front()?, self.recent.back()?))
     }
 
-    #[must_use]
     pub fn forecast(&self, reserve: u64) -> Forecast {
         forecast(&self.coarse, reserve)
     }
@@ -377,7 +372,6 @@ impl Range {
     pub const ALL: [Self; 5] = [Self::Fine, Self::Hour, Self::Day, Self::Week, Self::Month];
 
     /// The name in URLs.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Fine => "15m",
@@ -388,7 +382,6 @@ impl Range {
         }
     }
 
-    #[must_use]
     pub fn span(self) -> Duration {
         let hours = match self {
             Self::Fine => return Duration::from_secs(15 * 60),
@@ -447,7 +440,6 @@ impl Sampler {
         self.series.lock().forecast(self.disk.reserve())
     }
 
-    #[must_use]
     pub fn history(&self, range: Range) -> History {
         let series = self.series.lock();
         History {
@@ -459,7 +451,6 @@ impl Sampler {
     }
 
     /// A counter that increases with every sample, so that live views know when to refresh.
-    #[must_use]
     pub fn beat(&self) -> watch::Receiver<u64> {
         self.beat.subscribe()
     }

@@ -90,7 +90,6 @@ impl SharedState {
         }
     }
 
-    #[must_use]
     pub fn view(&self) -> SharedView {
         let state = self.control.state();
         let mut pieces = PIECES.to_vec();

@@ -24,7 +24,6 @@ pub struct Largest {
 }
 
 impl Largest {
-    #[must_use]
     pub fn is_skewed(self) -> bool {
         self.percent >= SKEWED_PERCENT && self.keys >= SKEWED_KEYS_MIN
     }

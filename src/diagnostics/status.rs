@@ -180,7 +180,6 @@ impl StatusReporter {
         ControlView { leader, term, applied: next, generation, contact_ms }
     }
 
-    #[must_use]
     pub fn view(&self) -> Status {
         let space = self.disk.space();
         let stats = self.store.journal().stats();
@@ -222,7 +221,6 @@ impl StatusReporter {
     }
 
     /// The text of `/metrics`.
-    #[must_use]
     pub fn metrics(&self) -> String {
         let status = self.view();
         let busy_us = self.store.journal().stats().busy_ns.load(Ordering::Relaxed) / 1000;

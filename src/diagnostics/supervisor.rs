@@ -305,7 +305,6 @@ pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
 }
 
 /// Whether a restart may help after this exit status.
-#[must_use]
 pub fn is_crash(status: ExitStatus) -> bool {
     final_code(status, false).is_none()
 }

@@ -21,7 +21,6 @@ pub struct Destination {
 
 impl Mailer {
     /// `None` if no bundle can be sent from here.
-    #[must_use]
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.now();
         if let Some(vendor) = &settings.support.upload {

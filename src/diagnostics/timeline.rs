@@ -160,7 +160,6 @@ impl Filter {
     }
 
     /// Whether matches may be rare, so that the newest entries of each node are not enough.
-    #[must_use]
     pub fn is_a_search(&self) -> bool {
         self.kind.is_some() || !self.phrase.is_empty()
     }

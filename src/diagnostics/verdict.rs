@@ -122,7 +122,6 @@ impl Verdicts {
     }
 
     /// For a caller that shows the snapshot and the alarms too.
-    #[must_use]
     pub fn judge(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
             counts: snapshot.map(judge_counts),

@@ -240,7 +240,6 @@ pub fn read<'m, M: Deserialize<'m>>(from: &mut &'m [u8], bytes_max: usize) -> io
 }
 
 /// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
-#[must_use]
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
     text.split_at(text.floor_char_boundary(bytes_max)).0
 }

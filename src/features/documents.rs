@@ -75,7 +75,6 @@ fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
     caller.check(if name == routes::NAME { Need::ReadRoutes } else { Need::ReadValues })
 }
 
-#[must_use]
 pub fn need_to_change(name: &str) -> Need {
     if name == routes::NAME { Need::Routes } else { Need::Data }
 }

@@ -74,7 +74,6 @@ impl DueRows {
         }
     }
 
-    #[must_use]
     pub fn finder_for(&self, bucket: BucketId) -> Finder {
         Finder {
             rows: self.clone(),

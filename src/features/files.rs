@@ -87,19 +87,16 @@ pub struct FilePage {
 }
 
 impl FileBucket {
-    #[must_use]
     pub fn file(self: &Arc<Self>, key: Key) -> FileRef {
         FileRef { bucket: Arc::clone(self), key }
     }
 }
 
 impl FileRef {
-    #[must_use]
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    #[must_use]
     pub fn bucket_name(&self) -> &str {
         &self.bucket.name
     }
@@ -133,7 +130,6 @@ fn decode(body: &Blob) -> Result<Row, NodeError> {
     Row::decode(&body.0).map_err(|error| NodeError::Corrupt { detail: format!("no row of a file: {error}") })
 }
 
-#[must_use]
 pub fn refusal_to_error(refusal: Refusal) -> NodeError {
     match refusal {
         Refusal::ConditionFailed => apply::Refusal::ConditionFailed.into(),
@@ -176,7 +172,6 @@ impl Retries {
 }
 
 impl Files {
-    #[must_use]
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
         Self {
             control: runtime.control.clone(),

@@ -74,7 +74,6 @@ pub enum ShutOut {
 }
 
 /// The other secrets of a cluster have no dots.
-#[must_use]
 pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }

@@ -146,7 +146,6 @@ impl Registers {
         }
     }
 
-    #[must_use]
     pub fn counts(&self) -> Counts {
         self.counts.lock().clone()
     }

@@ -119,7 +119,6 @@ fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
 }
 
 /// Whether a caller may define sinks. A sink sends values out, so `operate` is not enough.
-#[must_use]
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }

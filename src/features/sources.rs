@@ -45,7 +45,6 @@ pub struct Sources {
 }
 
 /// Whether a caller may define sources. A source writes values and its errors quote them, so `operate` is not enough.
-#[must_use]
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }

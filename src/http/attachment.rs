@@ -8,7 +8,6 @@ use futures_util::stream;
 use ringfort_runtime::disk::Pieces;
 
 /// Sends the chunks as they come. `name` must need no escaping.
-#[must_use]
 pub fn stream(name: &str, media_type: &'static str, mut chunks: Pieces) -> Response {
     let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
     let headers = [

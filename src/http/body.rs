@@ -100,7 +100,6 @@ pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
     Ok(all)
 }
 
-#[must_use]
 pub fn announced(headers: &HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()).and_then(|length| length.parse().ok())
 }
@@ -175,7 +174,6 @@ fn broken(error: axum::Error) -> Problem {
 }
 
 /// Passes a body on piece by piece through a bounded channel. `rest` is the longest gap between two pieces.
-#[must_use]
 pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
     let (to, pieces) = mpsc::channel(PIECES_AHEAD);
     worker::feed("upload", to.clone(), async move {

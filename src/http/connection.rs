@@ -75,7 +75,6 @@ impl Reader {
 }
 
 impl OpenConnection {
-    #[must_use]
     pub fn new(now: Instant) -> Self {
         let state = State { next: 0, rests_since: now, ended_at: None, exchanges: Vec::new() };
         Self {
@@ -102,7 +101,6 @@ impl OpenConnection {
     }
 
     /// Since when the connection has had no request. `None` while it has one.
-    #[must_use]
     pub fn idle_since(&self) -> Option<Instant> {
         let state = self.state();
         state.exchanges.is_empty().then_some(state.rests_since)
@@ -114,14 +112,12 @@ impl OpenConnection {
     }
 
     /// Whether every response is flushed to its last byte, so that new output belongs to no request that has begun.
-    #[must_use]
     pub fn is_answered(&self) -> bool {
         let state = self.state();
         state.exchanges.is_empty() && state.ended_at.is_none_or(|then| self.flushes.load(Ordering::Relaxed) > then)
     }
 
     /// Whether bytes of a response wait for the client to take them.
-    #[must_use]
     pub fn is_sending(&self) -> bool {
         if self.idle_since().is_some() {
             return !self.is_answered();
@@ -131,7 +127,6 @@ impl OpenConnection {
 
     /// Since when a response has been waiting for the client, if that is at least [`ANSWER_TIMEOUT`]. Files do
     /// not count: they have their own limit, and cutting one frees no memory for responses.
-    #[must_use]
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest =
@@ -140,7 +135,6 @@ impl OpenConnection {
     }
 
     /// Since when the connection has been idle or stalled, so that closing it loses no work.
-    #[must_use]
     pub fn rests_since(&self, now: Instant) -> Option<Instant> {
         self.idle_since().or_else(|| self.stalls_since(now))
     }
@@ -151,7 +145,6 @@ impl OpenConnection {
         self.changed.notify_one();
     }
 
-    #[must_use]
     pub fn is_sent_away(&self) -> bool {
         self.sent_away.load(Ordering::Relaxed)
     }

@@ -35,7 +35,6 @@ pub enum Origin {
 }
 
 impl Origin {
-    #[must_use]
     pub fn of(address: IpAddr) -> Self {
         match address.to_canonical() {
             address if address.is_loopback() => Self::Loopback,
@@ -90,13 +89,11 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionTable {
-    #[must_use]
     pub fn new(limits: ConnectionLimits) -> Self {
         Self::with(limits, Arc::new(Semaphore::new(limits.all)), None)
     }
 
     /// The table for a node's clients, which its diagnostics see.
-    #[must_use]
     pub fn of_node(node: &Node) -> Self {
         Self::with(node.permits.connections, node.permits.connection_places.clone(), Some(node.outcomes.clone()))
     }

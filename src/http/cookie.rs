@@ -15,24 +15,20 @@ const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
 const FLOW_SECONDS: u64 = 600;
 
 /// `Set-Cookie` for a session that has just begun; `secure` is whether the browser uses HTTPS.
-#[must_use]
 pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
 }
 
 /// `Set-Cookie` that removes the session cookie.
-#[must_use]
 pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&name(secure, cluster), secure, "", 0)
 }
 
 /// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session survives.
-#[must_use]
 pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
 }
 
-#[must_use]
 pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
 }
@@ -46,7 +42,6 @@ pub fn begin_flow(flow: &Flow, headers: &HeaderMap, secure: bool, cluster: Clust
 }
 
 /// The single sign-on with this `state`, and the `Set-Cookie` that ends it.
-#[must_use]
 pub fn find_flow(state: &str, headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<(Flow, HeaderValue)> {
     flow_names(secure, cluster).iter().find_map(|name| {
         let flow = Flow::of_cookie(read_named(headers, name)?).filter(|flow| flow.state() == state)?;

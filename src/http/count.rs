@@ -92,13 +92,11 @@ impl Activity {
 
 impl OutcomeOverride {
     /// Marks a list response that has no items.
-    #[must_use]
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| Extension(Self { result: Some(EMPTY), ..Self::default() }))
     }
 
     /// Marks a poll for work that found none.
-    #[must_use]
     pub fn nothing_new_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| Extension(Self { result: Some(NOTHING_NEW), ..Self::default() }))
     }

@@ -63,7 +63,6 @@ impl Framing {
     }
 
     /// Whether a request was corrupted.
-    #[must_use]
     pub fn is_over(&self) -> bool {
         self.state == State::Over
     }

@@ -352,7 +352,6 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 }
 
 /// The refusal for a device that is not admitted.
-#[must_use]
 pub fn device_refusal(node: &Node, why: ShutOut) -> Problem {
     match why {
         ShutOut::Invalid(why) => reject_credential(node, BadToken::Unknown, &why),

@@ -25,14 +25,12 @@ pub struct Pair(OwnedFd, OwnedFd);
 
 impl Pair {
     /// Creates a pair that child processes inherit. `None` if the system refuses.
-    #[must_use]
     pub fn new() -> Option<Self> {
         let pair = socketpair(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::empty(), None);
         pair.ok().map(|(one, other)| Self(one, other))
     }
 
     /// The value for [`LISTENERS`].
-    #[must_use]
     pub fn names(&self) -> String {
         format!("{},{}", self.0.as_raw_fd(), self.1.as_raw_fd())
     }

@@ -102,7 +102,6 @@ fn is_port(port: &str) -> bool {
 
 /// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It uses the host that
 /// the gate has checked, or that the certificate proved to the browser.
-#[must_use]
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts.extensions.get::<Peer>().filter(|peer| peer.ip().is_some());
     let scheme = if is_secure(peer.copied(), &parts.headers) { "https" } else { "http" };

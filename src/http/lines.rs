@@ -31,7 +31,6 @@ pub enum Line<R> {
 }
 
 /// Whether the client asks for progress lines.
-#[must_use]
 pub fn are_wanted(headers: &HeaderMap) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|value| value.contains(NDJSON));
     headers.get(header::ACCEPT).is_some_and(accepts)

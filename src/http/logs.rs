@@ -73,7 +73,6 @@ pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Probl
 }
 
 /// The cursor before all lines logged from now on, where following the log starts.
-#[must_use]
 pub fn now() -> Key {
     Key::at(Stamp::of_ms(WallTime::now().as_millis()))
 }

@@ -71,7 +71,6 @@ pub fn answer(
 }
 
 /// Answers with `later`, which must have a limit of its own, after the request's slot is released.
-#[must_use]
 pub fn without_slot(later: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER.into_response();
     placeholder.extensions_mut().insert(Later(Arc::new(Mutex::new(Some(later)))));

@@ -18,7 +18,6 @@ use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
 use ringfort_features::queues::nested::JobRun;
 
 /// Builds the callback through which the app engine sends its requests. Responses are limited in time and size.
-#[must_use]
 pub fn api(served: Served) -> Api {
     let served = Arc::new(served);
     Arc::new(move |request| {

@@ -24,7 +24,6 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
 
 /// Whether the browser reports that a page of another origin has sent the request. The app's pages are such an origin,
 /// and `SameSite` does not keep the session cookie from their requests.
-#[must_use]
 pub fn is_foreign(headers: &HeaderMap) -> bool {
     headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "same-origin" && site != "none")
 }
@@ -43,7 +42,6 @@ pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
 }
 
 /// Where to go after a sign-in or a change of theme: a path of ours, never another host.
-#[must_use]
 pub fn local_path(next: &str) -> &str {
     let ours = next.starts_with('/') && !next.starts_with("//");
     let plain = next.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');

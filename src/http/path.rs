@@ -30,7 +30,6 @@ impl Param {
     ///
     /// # Panics
     /// If the pattern does not end with a parameter. For a constant, that fails the build.
-    #[must_use]
     pub const fn from_pattern(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
         assert!(matches!(rest, [b'/', .., b'}']), "the pattern must end with its parameter");

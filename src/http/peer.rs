@@ -23,7 +23,6 @@ pub enum Peer {
 
 impl Peer {
     /// `None` for the control socket.
-    #[must_use]
     pub fn address(self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(address) | Self::Tls(address) => Some(address),
@@ -31,17 +30,14 @@ impl Peer {
         }
     }
 
-    #[must_use]
     pub fn ip(self) -> Option<IpAddr> {
         self.address().map(|address| address.ip())
     }
 
-    #[must_use]
     pub fn is_tls(self) -> bool {
         matches!(self, Self::Tls(_))
     }
 
-    #[must_use]
     pub fn is_loopback(self) -> bool {
         self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
     }
@@ -57,7 +53,6 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
 }
 
 /// Whether a program on this machine has sent the request itself. A proxy here passes on the requests of strangers.
-#[must_use]
 pub fn is_local(request: &Request) -> bool {
     let is_forwarded = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
@@ -84,7 +79,6 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAd
 }
 
 /// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
-#[must_use]
 pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
     let forwarded = || Some(headers.get("x-forwarded-proto")?.to_str().ok()?.split(',').next()?.trim());
     peer.is_some_and(Peer::is_tls) || forwarded() == Some("https")
@@ -97,14 +91,12 @@ fn credentials<'h>(headers: &'h HeaderMap, wanted: &str) -> Option<&'h str> {
     (scheme.eq_ignore_ascii_case(wanted) && values.next().is_none()).then_some(credentials.trim())
 }
 
-#[must_use]
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
 /// The bearer token, or a fleet token as the Basic password of any user. Browsers repeat a Basic login by themselves, so
 /// tokens with more rights are not accepted there.
-#[must_use]
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     bearer(headers).map(Cow::Borrowed).or_else(|| {
         let login = codec::from_base64(credentials(headers, "basic")?)?;

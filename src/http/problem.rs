@@ -79,7 +79,6 @@ fn shortened(detail: String) -> String {
 }
 
 impl Problem {
-    #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         let detail = detail.into();
         // A constant cannot quote the request.
@@ -102,12 +101,10 @@ impl Problem {
         Self { reason: Some(self.detail.clone().into()), ..self }
     }
 
-    #[must_use]
     pub fn bad_request(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
-    #[must_use]
     pub fn unprocessable(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
     }
@@ -132,7 +129,6 @@ impl Problem {
         Self { field: Some(field.into()), ..self }
     }
 
-    #[must_use]
     pub fn document(&self, request_id: &str) -> Value {
         json!(ProblemDocument {
             r#type: format!("urn:ringfort:problem:{}", self.code),

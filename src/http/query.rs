@@ -39,7 +39,6 @@ impl Query {
         Ok(Self(parameters))
     }
 
-    #[must_use]
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_slice())
     }
@@ -83,7 +82,6 @@ impl Query {
 }
 
 /// The refusal of a parameter. `is` completes the sentence "`name` is".
-#[must_use]
 pub fn bad_parameter(name: &str, is: impl std::fmt::Display) -> Problem {
     Problem::bad_request("bad_parameter", format!("`{name}` is {is}")).in_field(name)
 }

@@ -17,7 +17,6 @@ pub enum Wanted {
 }
 
 /// The gate has removed `Range` from a `HEAD` request.
-#[must_use]
 pub fn wanted(request: &HeaderMap, etag: &[u8], size: u64) -> Wanted {
     let mut ranges = request.get_all(header::RANGE).iter();
     let Some(range) = ranges.next().filter(|_| ranges.next().is_none()) else { return Wanted::Whole };
@@ -59,7 +58,6 @@ pub fn mark_partial(response: &mut Response, bytes: &Range<u64>, size: u64) {
     response.headers_mut().extend(range.map(|range| (header::CONTENT_RANGE, range)));
 }
 
-#[must_use]
 pub fn unsatisfiable(size: u64) -> Response {
     let detail = format!("the range has none of the {size} bytes that are stored");
     let problem = Problem::new(StatusCode::RANGE_NOT_SATISFIABLE, "range_not_satisfiable", detail);

@@ -129,7 +129,6 @@ fn elsewhere(gate: &Gate, request: &Request) -> Response {
 }
 
 /// The refusal of a node in rescue. Strangers get it too, so it omits the cause.
-#[must_use]
 pub fn in_rescue() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \
                   this request; use another machine; operators find the reason at / in a browser, or with `ringfort rescue`";

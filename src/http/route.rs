@@ -134,7 +134,6 @@ pub struct RefusedRequest {
 }
 
 impl RefusedRequest {
-    #[must_use]
     pub fn of(request: &Request) -> Self {
         let path_and_query = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
         let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
@@ -201,7 +200,6 @@ impl Table {
     }
 
     /// The row for a request whose path matched.
-    #[must_use]
     pub fn find(&self, method: &Method, path: &str) -> Option<&RouteEntry> {
         let method = if method == Method::HEAD { "GET" } else { method.as_str() };
         self.rows.iter().find(|row| row.route.method == method && row.route.path == path)
@@ -227,20 +225,17 @@ impl Table {
     }
 
     /// The methods that a path accepts.
-    #[must_use]
     pub fn methods(&self, path: &str) -> Vec<&'static str> {
         let rows = self.rows.iter().map(|row| row.route).filter(|route| route.path == path);
         rows.flat_map(|route| if route.method == "GET" { vec!["GET", "HEAD"] } else { vec![route.method] }).collect()
     }
 
     /// The refusal format of the route set that has this path.
-    #[must_use]
     pub fn refusal_for_route(&self, path: &str) -> RefusalRenderer {
         self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_json, |row| row.refuse)
     }
 
     /// The refusal format for an unknown path.
-    #[must_use]
     pub fn refusal_for_unknown_path(&self, path: &str) -> RefusalRenderer {
         let matching = self.under.iter().filter(|(under, _)| path.starts_with(under));
         matching.max_by_key(|(under, _)| under.len()).map_or(refuse_as_json, |(_, refuse)| *refuse)

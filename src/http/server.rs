@@ -180,19 +180,16 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
 
 impl Listeners {
     /// Why the control socket is missing, if one was requested.
-    #[must_use]
     pub fn no_control(&self) -> Option<&str> {
         self.no_control.as_deref()
     }
 
-    #[must_use]
     pub fn duplicates(&self) -> Duplicates {
         let fixed = self.tcp.iter().filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok()).collect();
         Duplicates { fixed, web: Arc::clone(&self.web) }
     }
 
     /// The TCP addresses, with the ports the system chose.
-    #[must_use]
     pub fn addresses(&self) -> Vec<Listen> {
         let bound = self.tcp.iter().filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.is_some())));
         bound.map(|(address, tls)| Listen { address, tls }).collect()

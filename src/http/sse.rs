@@ -4,7 +4,6 @@ use axum::body::Body;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 
-#[must_use]
 pub fn answer(body: Body) -> Response {
     // This header asks reverse proxies not to buffer the events.
     let unbuffered = (HeaderName::from_static("x-accel-buffering"), "no");

@@ -148,7 +148,6 @@ impl Ledger {
         }
     }
 
-    #[must_use]
     pub fn last_check_in(&self) -> LastCheckIn {
         self.update(|last| last.clone())
     }

@@ -81,17 +81,14 @@ pub struct Pending {
 }
 
 impl HubView {
-    #[must_use]
     pub fn open_request(&self) -> Option<&RequestView> {
         self.requests.iter().find(|request| request.status == RequestStatus::Open)
     }
 
-    #[must_use]
     pub fn offer(&self, kind: OfferKind) -> Option<&OfferView> {
         self.offers.iter().find(|offer| offer.id.kind == kind)
     }
 
-    #[must_use]
     pub fn is_used(&self) -> bool {
         self.address.is_some() || self.reads_list
     }
@@ -141,7 +138,6 @@ impl Hub {
         }
     }
 
-    #[must_use]
     pub fn pending(&self) -> Pending {
         let (hub, state) = (self.ledger.state(), self.control.state());
         let is_under_way = |id: &VersionId| {

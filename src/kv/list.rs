@@ -305,7 +305,6 @@ impl Keys {
 }
 
 /// The value of a key that has a single short one.
-#[must_use]
 pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
     let mut bodies = object.siblings.iter().filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
     bodies.next().filter(|body| body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none()).cloned()

@@ -39,7 +39,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    #[must_use]
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
         Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, store: runtime.store.clone() }
     }

@@ -395,7 +395,6 @@ impl Keys {
     }
 
     /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there are none.
-    #[must_use]
     pub fn state_of(value: Option<&Value>) -> String {
         let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
         some.map(|value| value.object.etag(value.now_ms)).unwrap_or_default()

@@ -12,12 +12,10 @@ pub const MISSING: &str = "this build has none, because `installer/bill-of-mater
 struct Files;
 
 /// CycloneDX in JSON.
-#[must_use]
 pub fn bill_of_materials(target: &str) -> Option<Cow<'static, [u8]>> {
     Some(Files::get(&format!("{target}.cdx.json"))?.data)
 }
 
-#[must_use]
 pub fn notices(target: &str) -> Option<Cow<'static, [u8]>> {
     Some(Files::get(&format!("{target}.notices.txt"))?.data)
 }

@@ -74,7 +74,6 @@ pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
 }
 
 /// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with its heading.
-#[must_use]
 pub fn section_text(link: &str) -> Option<&'static str> {
     let (address, anchor) = link.strip_prefix(HOME)?.split_once('#')?;
     let section = page_at(address)?.sections.iter().find(|section| section.anchor == anchor)?;

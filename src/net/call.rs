@@ -30,7 +30,6 @@ use ringfort_base::time::WallTime;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if there is one.
-#[must_use]
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
@@ -43,13 +42,11 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     Some(wait.min(RETRY_AFTER_MAX))
 }
 
-#[must_use]
 pub fn is_redirect(response: &Response) -> bool {
     matches!(response.head.status.as_u16(), 301..=303 | 307 | 308)
 }
 
 /// Resolves the `Location` of a response to a request for `from`.
-#[must_use]
 pub fn location(from: &str, response: &Response) -> Option<String> {
     let location = std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
     let mut url = Url::parse(from).ok()?.join(location).ok()?;
@@ -94,7 +91,6 @@ pub enum ConnectError {
 }
 
 /// Whether the address is link-local. Cloud metadata services expose a machine's credentials at such addresses.
-#[must_use]
 pub fn is_link_local(address: &SocketAddr) -> bool {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -150,12 +146,10 @@ impl Endpoint {
     }
 
     /// `HOST:PORT`, as `may_call` lists it.
-    #[must_use]
     pub fn address(&self) -> String {
         format!("{}:{}", self.uri.host().unwrap_or_default(), self.port)
     }
 
-    #[must_use]
     pub fn is_loopback(&self) -> bool {
         is_loopback(&self.host)
     }
@@ -173,7 +167,6 @@ impl Endpoint {
         Ok(next)
     }
 
-    #[must_use]
     pub fn has_origin_of(&self, other: &Self) -> bool {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }

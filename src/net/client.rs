@@ -105,7 +105,6 @@ pub struct Response {
 impl Response {
     /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken connection looks like
     /// the end of the body.
-    #[must_use]
     pub fn is_delimited(&self) -> bool {
         match self.head.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
             Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),

@@ -13,7 +13,6 @@ const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 const SYN_RECEIVED: &str = "03";
 
 /// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read. Blocks.
-#[must_use]
 pub fn callers() -> BTreeSet<IpAddr> {
     let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
     let lines =

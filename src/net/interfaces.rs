@@ -14,7 +14,6 @@ const FAR_4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const FAR_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 
 /// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local and temporary ones.
-#[must_use]
 pub fn addresses() -> Vec<IpAddr> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
     let four = read("/proc/net/fib_trie").map(|list| ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
@@ -27,7 +26,6 @@ pub fn addresses() -> Vec<IpAddr> {
 }
 
 /// The addresses that this machine gives others, that of the default route first.
-#[must_use]
 pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
     let routed = Vec::from_iter([FAR_4, FAR_6].into_iter().filter_map(sends_from));
     choose(addresses(), &routed, shared, &std::fs::read_to_string("/proc/net/route").unwrap_or_default())

@@ -11,7 +11,6 @@ const LIST: &str = "/proc/net/arp";
 
 /// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses on directly attached
 /// networks.
-#[must_use]
 pub fn is_unassigned(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(_)) && is_unanswered(&read(), address.to_canonical())
 }

@@ -270,7 +270,6 @@ impl Peers {
         Ok(())
     }
 
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.0.address
     }
@@ -304,7 +303,6 @@ impl Peers {
     }
 
     /// The remote address of this node's connections to `node`.
-    #[must_use]
     pub fn reaches_at(&self, node: NodeId) -> Option<SocketAddr> {
         self.0.peer(node)?.listens_at()
     }
@@ -326,7 +324,6 @@ impl Peers {
     }
 
     /// Sorted by id.
-    #[must_use]
     pub fn known(&self) -> Vec<NodeId> {
         self.0.peers.read().keys().copied().collect()
     }
@@ -368,51 +365,43 @@ impl Peers {
     }
 
     /// Sorted by node id.
-    #[must_use]
     pub fn links(&self) -> Vec<LinkView> {
         let peers = self.0.peers.read();
         peers.values().map(|peer| peer.view()).collect()
     }
 
     /// The median of the recent round trips to a peer. `None` until the connection has enough samples.
-    #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.out.of(dial::TIMED).round_trip()
     }
 
-    #[must_use]
     pub fn pings(&self, node: NodeId) -> round_trips::Pings {
         self.0.peers.read().get(&node).map(|peer| peer.out.of(dial::TIMED).pings()).unwrap_or_default()
     }
 
     /// Time since anything arrived from a peer, including pings. `None` if nothing ever did.
-    #[must_use]
     pub fn heard_ago(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.last_heard().map(|at| at.elapsed())
     }
 
     /// Whether dialling a peer has failed on this lane, so that calls are refused.
-    #[must_use]
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
         self.0.peer(node).is_none_or(|peer| peer.out.of(lane).seen().link == LaneState::Down)
     }
 
     /// Bytes queued for all peers.
-    #[must_use]
     pub fn waiting_bytes(&self) -> usize {
         let peers = self.0.peers.read();
         peers.values().flat_map(|peer| Lane::ALL.map(|lane| peer.out.of(lane).waiting_bytes())).sum()
     }
 
     /// Changes whenever a connection opens or closes.
-    #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.0.counters
     }

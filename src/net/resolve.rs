@@ -36,7 +36,6 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
 }
 
 /// The DNS servers that [`resolve`] asks. It asks none if their list cannot be read. Blocks.
-#[must_use]
 pub fn servers() -> Vec<SocketAddr> {
     let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else { return Vec::new() };
     config.name_servers().iter().map(|server| SocketAddr::new(server.ip, 53)).collect()

@@ -13,7 +13,6 @@ const TABLE: &str = "/proc/net/route";
 const UP: u32 = 1;
 
 /// Consults only the main table, and ignores policy rules for particular sources or users.
-#[must_use]
 pub fn interface_to(address: IpAddr) -> Option<String> {
     let IpAddr::V4(address) = address.to_canonical() else { return None };
     let mut table = String::new();

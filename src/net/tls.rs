@@ -171,7 +171,6 @@ async fn connect(
 }
 
 /// The cryptography of every TLS connection.
-#[must_use]
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())

@@ -45,7 +45,6 @@ pub enum Lane {
 impl Lane {
     pub const ALL: [Self; 4] = [Self::Gossip, Self::Control, Self::Requests, Self::Bulk];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Gossip => "gossip",
@@ -130,7 +129,6 @@ pub enum Silence {
 }
 
 impl Silence {
-    #[must_use]
     pub fn encode(self) -> [u8; 1] {
         match self {
             Self::Busy => [1],
@@ -139,7 +137,6 @@ impl Silence {
     }
 
     /// An unknown code counts as `Failed`, the safer assumption.
-    #[must_use]
     pub fn decode(body: &[u8]) -> Self {
         if body == Self::Busy.encode() { Self::Busy } else { Self::Failed }
     }
@@ -222,7 +219,6 @@ pub struct Ready<'a> {
 
 impl<'a> Ready<'a> {
     /// `None` if the body is too long for this kind.
-    #[must_use]
     pub fn new(kind: Kind, id: u64, mut body: &'a [u8]) -> Option<Self> {
         let mut parts = Vec::new();
         if body.len() > PEER_MESSAGE_BYTES_MAX {
@@ -237,18 +233,15 @@ impl<'a> Ready<'a> {
     }
 
     /// Bytes of all of its frames.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.parts.iter().map(Piece::len).sum::<usize>() + self.last.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         false
     }
 
     /// Whether it spans several frames.
-    #[must_use]
     pub fn is_long(&self) -> bool {
         !self.parts.is_empty()
     }
@@ -259,7 +252,6 @@ impl<'a> Ready<'a> {
 }
 
 /// `None` if the body is too long.
-#[must_use]
 pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     let ready = Ready::new(kind, id, body)?;
     let mut bytes = Vec::with_capacity(ready.len());
@@ -268,7 +260,6 @@ pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The length of the first of these locally encoded frames, if there is one.
-#[must_use]
 pub fn first_len(frames: &[u8]) -> Option<usize> {
     let length = frames.first_chunk::<LENGTH_BYTES>().map(|bytes| u32::from_le_bytes(*bytes))?;
     usize::try_from(length).ok().map(|length| length + LENGTH_BYTES)

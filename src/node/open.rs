@@ -138,13 +138,11 @@ const LOCK_POLL: Duration = Duration::from_millis(10);
 
 impl NodeOpenError {
     /// Whether the directory is intact, but a copy of another machine's.
-    #[must_use]
     pub fn is_of_a_copy(&self) -> bool {
         matches!(self, Self::Double { .. } | Self::Outgrown(_))
     }
 
     /// The exit code, which says whether another start may help and, if not, what must be fixed.
-    #[must_use]
     pub fn exit(&self) -> Exit {
         match self {
             // `hold` has already waited, so another process is keeping the lock.

@@ -65,7 +65,6 @@ pub struct Judged {
 }
 
 /// `value` must serialize to the same bytes on every node.
-#[must_use]
 pub fn digest(value: &impl Serialize) -> u64 {
     let bytes = postcard::to_vec(value).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here, and any test would find that bug.
@@ -75,7 +74,6 @@ pub fn digest(value: &impl Serialize) -> u64 {
 }
 
 /// Judges each node by its report, which is `None` if the node was not heard recently.
-#[must_use]
 pub fn judge(said: &[Option<NodeClaim<'_>>]) -> Vec<Judged> {
     let furthest = said.iter().flatten().map(|said| said.applied).max().unwrap_or(0);
     said.iter()

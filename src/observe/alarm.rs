@@ -35,7 +35,6 @@ pub enum Subject {
 }
 
 impl Subject {
-    #[must_use]
     pub fn node(self) -> Option<NodeId> {
         match self {
             Self::Node(node) => Some(node),
@@ -75,7 +74,6 @@ pub struct Finding {
 }
 
 impl Finding {
-    #[must_use]
     pub fn new(code: Code, subject: Subject, cause: String, to_do: impl Into<String>) -> Self {
         let app = matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
         Self {
@@ -151,7 +149,6 @@ pub struct AlarmDocument {
 }
 
 impl AlarmDocument {
-    #[must_use]
     pub fn facts(&self) -> AlarmFacts {
         self.facts.clone().unwrap_or_else(|| AlarmFacts::from_cause(&self.cause))
     }
@@ -159,7 +156,6 @@ impl AlarmDocument {
 
 /// The prefix for the cause of an alarm that a machine raises about itself. It names the machine, because other
 /// machines show the alarm too.
-#[must_use]
 pub fn machine_prefix(name: &str) -> String {
     format!("Machine `{name}`: ")
 }
@@ -242,7 +238,6 @@ impl Board {
     }
 
     /// The active alarms, worst first, each root before its consequences.
-    #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         fold(self.entries.values().filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms))).collect())
     }
@@ -256,7 +251,6 @@ impl Entry {
 
 impl Alarm {
     /// An alarm without links to others. `since_ms` is wall time.
-    #[must_use]
     pub fn new(finding: Finding, since_ms: u64) -> Self {
         let Finding { key: Key { code, subject }, cause, to_do, facts, .. } = finding;
         Self {
@@ -276,13 +270,11 @@ impl Alarm {
         }
     }
 
-    #[must_use]
     pub fn key(&self) -> Key {
         Key { code: self.code, subject: self.subject }
     }
 
     /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes only one SNMP trap.
-    #[must_use]
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
         // No node has the number 0.
@@ -290,7 +282,6 @@ impl Alarm {
     }
 
     /// Whether both alarms have the same cause, and should be shown as one.
-    #[must_use]
     pub fn has_cause_of(&self, other: &Self) -> bool {
         self.key_of_cause() == other.key_of_cause()
             && (self.lacks_details() || other.lacks_details() || is_same_cause(self.code, &self.facts, &other.facts))
@@ -302,7 +293,6 @@ impl Alarm {
     }
 
     /// The start in RFC 3339 form.
-    #[must_use]
     pub fn since(&self) -> String {
         time::rfc3339(self.since_ms)
     }
@@ -323,7 +313,6 @@ impl Alarm {
 }
 
 /// Whether two nodes' facts for one shared code describe the same cause.
-#[must_use]
 pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
     // These alarms name no resource, such as a sink or a bucket, so compare the digests of their causes.
     if matches!(
@@ -336,7 +325,6 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
-#[must_use]
 pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
     let mut merged: Vec<Alarm> = Vec::new();
     for mut alarm in folded {
@@ -355,13 +343,11 @@ pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
 }
 
 /// Splits the result of [`fold`] into groups of a root and its consequences.
-#[must_use]
 pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms.chunk_by(|_, next| next.follows_from.is_some()).collect()
 }
 
 /// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.
-#[must_use]
 pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     sort::by_key(&mut alarms, Alarm::key);
     let parents: BTreeMap<Key, Key> =

@@ -62,7 +62,6 @@ impl Record {
 
 impl Summary {
     /// Over the last 30 days, or from the first moment at which a machine saw the cluster up.
-    #[must_use]
     pub fn of(records: &[Record], now_ms: u64) -> Self {
         let mut spans: Vec<&Span> =
             records.iter().flat_map(|record| &record.spans).filter(|span| span.from_ms <= now_ms).collect();
@@ -84,13 +83,11 @@ impl Summary {
         Self { from_ms, to_ms, outages }
     }
 
-    #[must_use]
     pub fn down_ms(&self) -> u64 {
         self.outages.iter().map(|outage| outage.to_ms - outage.from_ms).sum()
     }
 
     /// Rounded down to three decimals, so that any outage shows.
-    #[must_use]
     pub fn percent(&self) -> f64 {
         let all_ms = self.to_ms.saturating_sub(self.from_ms);
         let thousandths = (all_ms.saturating_sub(self.down_ms()) * 100_000).checked_div(all_ms).unwrap_or(100_000);

@@ -58,7 +58,6 @@ impl Kind {
     pub const ALL: [Self; 7] =
         [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power, Self::App];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Panic => "panic",
@@ -71,7 +70,6 @@ impl Kind {
         }
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
@@ -84,13 +82,11 @@ impl Kind {
 pub struct CrashId(String);
 
 impl CrashId {
-    #[must_use]
     pub fn new(at_ms: u64, node: NodeId, draw: u32) -> Self {
         Self(format!("{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}", at_ms.min(9_999_999_999_999)))
     }
 
     /// Accepts only the exact format, so an id can never be a path.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let time = parts.next()?;
@@ -105,7 +101,6 @@ impl CrashId {
 
     /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock and counts as old: otherwise it
     /// would stay the newest, and push real ones out. A peer in the wrong time zone is less than a day ahead.
-    #[must_use]
     pub fn rank(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (!dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms), self.clone())
@@ -113,17 +108,14 @@ impl CrashId {
 
     /// When the report was made. For a run whose end was not recorded, that is the next start, long after
     /// [`Report::at`].
-    #[must_use]
     pub fn made_ms(&self) -> u64 {
         self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0)
     }
 
-    #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.0.split('-').nth(1).and_then(|node| node.parse().ok()).unwrap_or(0))
     }
 
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -286,7 +278,6 @@ pub enum CrashError {
 }
 
 impl Short {
-    #[must_use]
     pub fn cause(&self) -> CrashCause {
         let exit = self.exit_status.and_then(Exit::from_code);
         match self.kind {
@@ -300,7 +291,6 @@ impl Short {
 
 impl Report {
     /// A report with only the required fields.
-    #[must_use]
     pub fn new(id: CrashId, at: String, at_ms: u64, kind: Kind, reason: String) -> Self {
         Self {
             version: VERSION,
@@ -351,7 +341,6 @@ impl Report {
     }
 
     /// At most [`CRASH_BYTES_MAX`] bytes.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }
@@ -369,7 +358,6 @@ impl Report {
         Ok(report.bounded())
     }
 
-    #[must_use]
     pub fn short(&self) -> Short {
         Short {
             exit_status: self.exit_status.or_else(|| migrate::texts::exit_status(&self.reason)),
@@ -444,7 +432,6 @@ impl Report {
 
 impl Short {
     /// Parses and bounds a summary from another node.
-    #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         // The reason is the longest field.
         let fits = bytes.len() <= 8 * CRASH_LINE_BYTES;
@@ -462,7 +449,6 @@ impl Short {
         })
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
@@ -478,7 +464,6 @@ fn hide_code(line: &mut String) {
 
 /// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the direction of text, or
 /// needs more than one escape byte in JSON.
-#[must_use]
 pub fn line(text: String, max: usize) -> String {
     let bad = |c: char| {
         c.is_control()
@@ -504,7 +489,6 @@ pub fn line(text: String, max: usize) -> String {
 }
 
 /// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
-#[must_use]
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     let own = own_frames(kind, backtrace).map(|frame| if kind == Kind::App { without_position(frame) } else { frame });
     let own = Vec::from_iter(own);
@@ -556,7 +540,6 @@ fn normal(reason: &str) -> String {
 
 /// Extracts the function names from a backtrace of the standard library, without source locations. Ringfort's crates
 /// get the names that users know.
-#[must_use]
 pub fn frames(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
         let number = line.split(':').next().unwrap_or_default();
@@ -565,7 +548,6 @@ pub fn frames(backtrace: &str) -> Vec<String> {
     backtrace.lines().map(str::trim).filter(is_frame).map(module_name::for_users).collect()
 }
 
-#[must_use]
 pub fn signal_in_words(signal: i32) -> String {
     let (name, means) = match signal {
         1 => ("SIGHUP", "its terminal went away"),

@@ -159,7 +159,6 @@ pub const KINDS: [Kind; 31] = [
 ];
 
 impl Kind {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::NodeStarted => "node_started",
@@ -196,13 +195,11 @@ impl Kind {
         }
     }
 
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         KINDS.into_iter().find(|kind| kind.name() == name)
     }
 
     /// Whether events of this kind go to disk. Transient ones do not.
-    #[must_use]
     pub fn is_kept(self) -> bool {
         !matches!(self, Self::LayoutPhase)
     }
@@ -223,24 +220,20 @@ pub struct Event {
 }
 
 impl Event {
-    #[must_use]
     pub fn of_node(kind: Kind, node: NodeId, text: String) -> Self {
         Self { node: Some(node), ..Self::of_cluster(kind, text) }
     }
 
-    #[must_use]
     pub fn of_cluster(kind: Kind, text: String) -> Self {
         Self { kind, node: None, code: None, text, epoch: 0, by: None, facts: EventFacts::default() }
     }
 
     /// An operator's command.
-    #[must_use]
     pub fn ordered(entry: &audit::Entry) -> Self {
         let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
         Self { epoch: entry.seq, by: Some(entry.by.name.clone()), facts: entry.record.clone().into(), ..event }
     }
 
-    #[must_use]
     pub fn repaired(node: NodeId, name: &str, repaired: Repaired) -> Self {
         let Repaired { keys, times, over_ms } = repaired;
         let keys = if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") };
@@ -254,7 +247,6 @@ impl Event {
 }
 
 /// The events between two snapshots. Members come first, because they often cause the rest.
-#[must_use]
 pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
     for (node, now) in &after.members {
@@ -520,13 +512,11 @@ impl RecentEvents {
     }
 
     /// The sequence number of the newest event, or 0 if there is none.
-    #[must_use]
     pub fn last(&self) -> u64 {
         self.last
     }
 
     /// The events after `seq`. A number that was never issued comes from another node or run, and counts as a gap.
-    #[must_use]
     pub fn after(&self, seq: u64) -> EventReplay {
         let missed = seq > self.last || seq < self.expired();
         let from = if missed { self.expired() } else { seq };

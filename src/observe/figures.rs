@@ -90,12 +90,10 @@ pub struct Look {
 }
 
 impl Look {
-    #[must_use]
     pub fn of(&self, figure: Figure) -> f64 {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
-    #[must_use]
     pub fn to_record(&self, node: NodeId, n: u64) -> Record {
         let known = FIGURES.iter().map(|(figure, name)| (*name, self.of(*figure)));
         let some = known.filter(|(_, value)| value.is_finite() && value.abs() >= LEAST);
@@ -112,7 +110,6 @@ impl Look {
     }
 
     /// `None` if the record is not a sample. Unknown fields are ignored, because a later release may measure more.
-    #[must_use]
     pub fn of_record(record: &Record) -> Option<Self> {
         let read = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;
@@ -127,7 +124,6 @@ impl Look {
 const LEAST: f64 = 0.05;
 
 /// Formats with one decimal, unless that is 0.
-#[must_use]
 pub fn text(value: f64) -> String {
     let text = format!("{value:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)

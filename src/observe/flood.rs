@@ -80,7 +80,6 @@ impl<P: Ord + Copy> Flood<P> {
         told
     }
 
-    #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped
     }

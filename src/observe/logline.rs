@@ -58,13 +58,11 @@ pub struct Head {
 }
 
 impl Record {
-    #[must_use]
     pub fn key(&self) -> Key {
         Key { stamp: self.stamp, node: self.node, n: self.n }
     }
 
     /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is cut, with a note.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
         record.fit(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
@@ -93,7 +91,6 @@ impl Record {
     }
 
     /// `None` if the line is invalid or too long.
-    #[must_use]
     pub fn parse(line: &[u8]) -> Option<Self> {
         if line.len() > LOG_LINE_BYTES_MAX {
             return None;
@@ -103,7 +100,6 @@ impl Record {
 }
 
 /// Reads only a line's first members. `None` if the line is invalid.
-#[must_use]
 pub fn head(line: &[u8]) -> Option<Head> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
     let (stamp, rest) = rest.split_at_checked(16)?;
@@ -125,14 +121,12 @@ fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// One bit for the target and one for each parent path, so that a search by any of them can skip blocks.
-#[must_use]
 pub fn target_marks(target: &str) -> u128 {
     let above = target.match_indices("::").filter_map(|(at, _)| target.get(..at));
     above.chain([target]).map(|path| 1_u128 << (xxh3_64(path.as_bytes()) % 128)).fold(0, |marks, bit| marks | bit)
 }
 
 /// The bit that every line under this path has.
-#[must_use]
 pub fn path_mark(path: &str) -> u128 {
     1_u128 << (xxh3_64(path.as_bytes()) % 128)
 }

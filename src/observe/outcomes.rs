@@ -104,14 +104,12 @@ enum Meaning {
 }
 
 impl Series {
-    #[must_use]
     pub fn new(activity: &str, (kind, object): (&str, &str), result: &str, measure: Measure) -> Self {
         let [activity, kind, object, result] = [activity, kind, object, result].map(str::to_owned);
         Self { activity, kind, object, result, measure, ..Self::default() }
     }
 
     /// The catch-all series for outcomes that get no series of their own because the table is full.
-    #[must_use]
     pub fn overflow() -> Self {
         Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
     }
@@ -165,7 +163,6 @@ impl Series {
     }
 
     /// What the series is about. The caller comes last.
-    #[must_use]
     pub fn resources(&self) -> Vec<Resource> {
         let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER).then_some(Resource::APP);
         let object = ResourceKind::parse(&self.kind)
@@ -176,7 +173,6 @@ impl Series {
     }
 
     /// The part of the site in which the series is counted. Its name is empty if there is no such object.
-    #[must_use]
     pub fn component(&self) -> Option<Resource> {
         match self.activity.as_str() {
             APP_CALLS => Some(Resource::APP),
@@ -186,13 +182,11 @@ impl Series {
     }
 
     /// Whether it counts requests that the app's code has sent to Ringfort.
-    #[must_use]
     pub fn is_nested(&self) -> bool {
         self.token.starts_with("app:")
     }
 
     /// Whether it counts requests of devices or programs. A batch counts as its operations.
-    #[must_use]
     pub fn is_request(&self) -> bool {
         let is_batch = self.activity == "batches" && self.result == OK;
         !self.token.is_empty() && !self.is_nested() && !is_batch
@@ -213,7 +207,6 @@ impl Series {
 
     /// Whether the result is one that a healthy site does not produce. A failed condition, a missing key or a 4xx of the
     /// app can be routine, so they are reported only when their rate changes.
-    #[must_use]
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // Anybody can send these.
@@ -230,7 +223,6 @@ impl Series {
     }
 
     /// Whether a device or program has sent a request that is invalid, or beyond its rights or limits.
-    #[must_use]
     pub fn is_client_error(&self) -> bool {
         let code = self.result.as_str();
         let is_4xx = ["bad_", "no_such_", "too_many_"].iter().any(|family| code.starts_with(family))
@@ -240,19 +232,16 @@ impl Series {
     }
 
     /// Whether the result comes from the state of the machines, and from nothing that a user has defined or written.
-    #[must_use]
     pub fn is_outage(&self) -> bool {
         ["no_quorum", "no_contact", "outcome_unknown", "object_unavailable"].contains(&self.result.as_str())
     }
 
     /// Whether the result is the code of a problem document.
-    #[must_use]
     pub fn is_refusal(&self) -> bool {
         self.interpret().1.is_none()
     }
 
     /// Whether the requested item does not exist.
-    #[must_use]
     pub fn is_miss(&self) -> bool {
         self.meaning() == Meaning::Missed
     }
@@ -262,14 +251,12 @@ impl Series {
     }
 
     /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
-    #[must_use]
     pub fn subject(&self) -> String {
         let subject = self.lowercase_subject();
         let (first, rest) = subject.split_at_checked(1).unwrap_or_default();
         first.to_uppercase() + rest
     }
 
-    #[must_use]
     pub fn lowercase_subject(&self) -> String {
         let object = match (self.kind.as_str(), self.object.as_str()) {
             ("", _) => String::new(),
@@ -283,7 +270,6 @@ impl Series {
     }
 
     /// The [`Self::subject`] with the result.
-    #[must_use]
     pub fn in_words(&self) -> String {
         if self.result == OK {
             return format!("Successful {} {}", self.lowercase_subject(), self.detail).trim_end().to_owned();

@@ -34,7 +34,6 @@ pub enum TokenState {
 }
 
 impl TokenState {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -104,7 +103,6 @@ impl Streak {
 }
 
 impl Row {
-    #[must_use]
     pub fn keeps_failing(&self, group: &Group, steady_ms: u64) -> bool {
         self.streak.is_long(group) && !self.streak.is_over(group, steady_ms)
     }

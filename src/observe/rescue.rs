@@ -26,7 +26,6 @@ const BACKOFF: [Duration; 5] = [
 ];
 
 /// The pause before a restart after this many exits in a row.
-#[must_use]
 pub fn pause(ends_before: u32) -> Duration {
     let at = usize::try_from(ends_before).unwrap_or(usize::MAX);
     BACKOFF.get(at).or(BACKOFF.last()).copied().unwrap_or_default()
@@ -63,13 +62,11 @@ impl Lives {
     }
 
     /// Consecutive early exits.
-    #[must_use]
     pub fn ends(&self) -> u32 {
         self.ends
     }
 
     /// The wall time of the first of them.
-    #[must_use]
     pub fn since_ms(&self) -> u64 {
         self.since_ms
     }
@@ -100,7 +97,6 @@ pub struct RescueHandover {
 
 impl RescueHandover {
     /// The value of the environment variable.
-    #[must_use]
     pub fn encode(&self) -> String {
         let mut handover = self.clone();
         if let Some(last) = &mut handover.last {
@@ -110,7 +106,6 @@ impl RescueHandover {
     }
 
     /// `None` if the value is invalid or too long.
-    #[must_use]
     pub fn parse(word: &str) -> Option<Self> {
         if word.len() > RESCUE_WORD_BYTES_MAX {
             return None;
@@ -160,7 +155,6 @@ const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --agai
 
 impl Cause {
     /// `lacks_room` means that the disk has less free space than the reserve.
-    #[must_use]
     pub fn judge(last: Option<&LastEnd>, lacks_room: bool) -> Self {
         if lacks_room {
             return Self::DiskFull;
@@ -179,7 +173,6 @@ impl Cause {
         }
     }
 
-    #[must_use]
     pub fn means(self) -> &'static str {
         match self {
             Self::DiskFull => "The disk is full, and a node that cannot write cannot start.",
@@ -195,7 +188,6 @@ impl Cause {
     }
 
     /// The advice, in order.
-    #[must_use]
     pub fn steps(self) -> &'static [Step] {
         const DISK_FULL: &[Step] =
             &[step("Make room on the disk of the data directory; remove nothing under it by hand.", "df -h"), AGAIN];

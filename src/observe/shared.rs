@@ -38,7 +38,6 @@ impl Kind {
     /// The most expensive first.
     pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Consensus => "consensus",
@@ -48,7 +47,6 @@ impl Kind {
         }
     }
 
-    #[must_use]
     pub fn meaning(self) -> &'static str {
         match self {
             Self::Consensus => "The control group orders every change. Each node reads its own copy.",
@@ -59,7 +57,6 @@ impl Kind {
     }
 
     /// The cost of a change.
-    #[must_use]
     pub fn cost(self) -> &'static str {
         match self {
             Self::Consensus => {
@@ -138,7 +135,6 @@ pub struct Held {
 }
 
 /// The size of each piece of the control state.
-#[must_use]
 pub fn held(state: &State) -> Vec<(Id, Held)> {
     // Naming every field makes a new one a compile error until it is counted here.
     let State {

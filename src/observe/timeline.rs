@@ -69,13 +69,11 @@ pub struct Linked {
 }
 
 impl Entry {
-    #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.stamp.ms()
     }
 
     /// Converts the entry to a log record. `start_number` and `n` are the `RUN` and the `NUMBER` of its [`EntryId`].
-    #[must_use]
     pub fn to_record(&self, start_number: u64, n: u64) -> Record {
         let fields = [
             ("kind", Some(self.kind.clone())),
@@ -106,7 +104,6 @@ impl Entry {
     }
 
     /// `None` if the record is not an entry. Escapes unsafe characters.
-    #[must_use]
     pub fn of_record(record: Record) -> Option<Self> {
         let Record { stamp, node, n, target, message, mut fields, .. } = text::plain_record(record);
         let number = |text: String| text.parse::<u64>().ok();
@@ -156,13 +153,11 @@ impl Entry {
 }
 
 /// The next stamp after `last`.
-#[must_use]
 pub fn stamp_after(last: u64, clock: u64) -> u64 {
     clock.max(last.saturating_add(1))
 }
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
-#[must_use]
 pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
     sort::by(&mut entries, |one, other| (one.stamp, &one.id).cmp(&(other.stamp, &other.id)));
     entries.dedup_by(|one, other| one.id == other.id);

@@ -89,7 +89,6 @@ pub struct Server {
 
 impl Server {
     /// The URL without its path, which may hold a secret.
-    #[must_use]
     pub fn origin(&self) -> String {
         self.url.split('/').take(3).collect::<Vec<_>>().join("/")
     }
@@ -97,12 +96,10 @@ impl Server {
 
 /// The name of the app's exported function, if a task's `call` or a sink's `to` has the form `app:EXPORT`. `None` for
 /// other targets, such as URLs.
-#[must_use]
 pub fn export_of(target: &str) -> Option<&str> {
     target.strip_prefix("app:").filter(|name| is_export_name(name))
 }
 
-#[must_use]
 pub fn is_export_name(name: &str) -> bool {
     (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
@@ -195,23 +192,19 @@ pub enum AppRequest {
 }
 
 impl App {
-    #[must_use]
     pub fn current(&self) -> Option<&DeployedVersion> {
         self.versions.last()
     }
 
-    #[must_use]
     pub fn previous(&self) -> Option<&DeployedVersion> {
         self.versions.iter().nth_back(1)
     }
 
-    #[must_use]
     pub fn is_on_trial_at(&self, now_ms: u64) -> bool {
         self.is_on_trial && self.current().is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
     /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so must replace it.
-    #[must_use]
     pub fn should_publish_alarm(&self, alarm: &str, own: AppAlarmState, now_ms: u64) -> bool {
         let known = self.alarms.get(alarm).copied().unwrap_or_default();
         let time = |switch: AppAlarmState| Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS);
@@ -221,7 +214,6 @@ impl App {
 
 impl AppCommand {
     /// The audit text.
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Prepare => "makes room for the packages of an app".to_owned(),

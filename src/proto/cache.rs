@@ -38,19 +38,16 @@ pub struct LastDrop(u64);
 
 impl LastDrop {
     /// The key of a result in [`DROPS_BUCKET`].
-    #[must_use]
     pub fn key_of(result: &IndexKey) -> Vec<u8> {
         checksum::sha256_16(&[result.as_bytes()]).to_vec()
     }
 
     /// Computed from that key's object. Its expiry is ignored, so no clock matters.
-    #[must_use]
     pub fn of(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
     /// Whether the result was dropped since `earlier` was read. A missing marker belonged to an old drop.
-    #[must_use]
     pub fn is_after(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
@@ -70,20 +67,17 @@ impl State {
     }
 
     /// A drop changes the job, so the next caller does not wait for a result that will be refused.
-    #[must_use]
     pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> Job {
         Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
     }
 
     /// The content type under which a result is stored. So a result stays an ordinary value, also in exports and backups.
-    #[must_use]
     pub fn mark(self, content_type: &str) -> String {
         let content_type = if content_type.is_empty() { "application/octet-stream" } else { content_type };
         format!("{content_type}{PARAMETER}{}", codec::hex(&self.0))
     }
 
     /// Reverses [`Self::mark`]; none for a value that is no result of this state.
-    #[must_use]
     pub fn unmark(self, stored: &str) -> Option<&str> {
         stored.strip_suffix(&codec::hex(&self.0))?.strip_suffix(PARAMETER)
     }
@@ -104,7 +98,6 @@ impl Ticket {
         secret.mac_16(&[b"cache ticket", &checksum::sha256(&[result.as_bytes()]), body])
     }
 
-    #[must_use]
     pub fn encode(&self, secret: &HmacKey, result: &IndexKey) -> String {
         let Self { sources, state, last_drop } = self;
         let body = match last_drop {
@@ -115,7 +108,6 @@ impl Ticket {
     }
 
     /// `None` unless this cluster issued the ticket for this result.
-    #[must_use]
     pub fn decode(text: &str, secret: &HmacKey, result: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;

@@ -127,7 +127,6 @@ pub struct Session {
 
 impl Session {
     /// A session that was made under a clock far ahead is refused too, or it would last as much longer.
-    #[must_use]
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
         let left = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
         !left.is_zero() && left <= 2 * ringfort_base::limits::SESSION_TTL
@@ -205,7 +204,6 @@ impl std::fmt::Debug for ClusterIdentity {
 
 impl ClusterIdentity {
     /// The HMAC key that authenticates the `Ringfort-Context` header.
-    #[must_use]
     pub fn context_secret(&self) -> Redacted<HmacKey> {
         Redacted::new(HmacKey::new(&self.context_secret))
     }
@@ -627,7 +625,6 @@ impl State {
         Ok(Applied::Made)
     }
 
-    #[must_use]
     pub fn audit_chain(&self, chain: Chain) -> &Log {
         match chain {
             Chain::All => &self.audit,

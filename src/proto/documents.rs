@@ -115,7 +115,6 @@ pub enum DocumentCommand {
 
 impl DocumentCommand {
     /// The audit text: the rest of a sentence that begins with the author.
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, draft } => {
@@ -135,13 +134,11 @@ impl DocumentCommand {
 }
 
 impl Content {
-    #[must_use]
     pub fn new(content_type: String, body: Blob) -> Self {
         Self { content_type, bytes: body.0.len() as u64, sha256: checksum::sha256(&[&body.0]), body: Some(body) }
     }
 
     /// Its key in [`BUCKET`].
-    #[must_use]
     pub fn key(&self) -> String {
         codec::hex(&self.sha256)
     }
@@ -149,7 +146,6 @@ impl Content {
 
 impl Version {
     /// The body, while the control state holds it.
-    #[must_use]
     pub fn body(&self) -> Option<&Blob> {
         self.content.as_ref()?.body.as_ref()
     }
@@ -160,7 +156,6 @@ impl Version {
     }
 
     /// Whether both are the same version, one perhaps from a backup.
-    #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         (self.number, self.made_ms, Self::identity(self.content.as_ref()))
             == (other.number, other.made_ms, Self::identity(other.content.as_ref()))
@@ -172,7 +167,6 @@ impl Document {
         self.versions.iter().filter(|version| !version.is_cancelled)
     }
 
-    #[must_use]
     pub fn version(&self, number: u64) -> Option<&Version> {
         self.versions.get(self.position(number)?)
     }
@@ -187,12 +181,10 @@ impl Document {
     }
 
     /// 0 without a version.
-    #[must_use]
     pub fn last_number(&self) -> u64 {
         self.versions.last().map_or(0, |version| version.number)
     }
 
-    #[must_use]
     pub fn in_force(&self, at_ms: u64) -> Option<&Version> {
         self.valid().filter(|version| version.from_ms <= at_ms).max_by_key(|version| (version.from_ms, version.number))
     }
@@ -203,19 +195,16 @@ impl Document {
     }
 
     /// The version that comes into force next.
-    #[must_use]
     pub fn next(&self, at_ms: u64) -> Option<&Version> {
         self.in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
     }
 
     /// Whether it has content now or will have.
-    #[must_use]
     pub fn is_in_use(&self, at_ms: u64) -> bool {
         self.in_force(at_ms).into_iter().chain(self.staged(at_ms)).any(|version| version.content.is_some())
     }
 
     /// The existing version that this draft would only repeat.
-    #[must_use]
     pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
         let holds = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
         let is_timed_alike = draft.from_ms.is_none_or(|from_ms| from_ms <= now_ms || from_ms == holds.from_ms);
@@ -246,7 +235,6 @@ impl Document {
 }
 
 impl Documents {
-    #[must_use]
     pub fn is_used(&self) -> bool {
         !self.all.is_empty()
     }
@@ -414,7 +402,6 @@ fn missing(name: &str) -> Refused {
     Reason::NotFound.because(format!("there is no document `{name}`"))
 }
 
-#[must_use]
 pub fn missing_version(name: &str, number: u64) -> Refused {
     Reason::NotFound.because(format!("document `{name}` has no version {number}"))
 }

@@ -16,19 +16,16 @@ const LOOK_BACK_MS: u64 = 5_000;
 /// How often a search starts from time zero, because repair, handoff and imports add rows that were due long ago.
 const SWEEP_EVERY_MS: u64 = 60_000;
 
-#[must_use]
 pub fn index() -> Definition {
     time_index(FIELD)
 }
 
 /// The index of any field that holds a time.
-#[must_use]
 pub fn time_index(field: &str) -> Definition {
     Definition { field: format!("/{field}"), of_type: Type::Number }
 }
 
 /// Whether this node should handle a row now: the first owner does as soon as it is due, other owners after a delay.
-#[must_use]
 pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
     now_ms.checked_sub(due_ms).is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }

@@ -40,12 +40,10 @@ const ROW_VERSION: u8 = 1;
 const ROW_CONTEXT: &[u8] = b"file";
 
 /// The name of the internal bucket that holds the chunks of a file bucket.
-#[must_use]
 pub fn chunks_bucket(file_bucket: BucketId) -> String {
     format!("~chunks.{}", file_bucket.0)
 }
 
-#[must_use]
 pub fn chunk_count(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
@@ -67,7 +65,6 @@ impl Chunk {
     }
 
     /// The inverse of [`Self::key`].
-    #[must_use]
     pub fn parse(key: &[u8]) -> Option<(Self, Key)> {
         let (upload, rest) = key.split_first_chunk()?;
         let (number, file) = rest.split_first_chunk()?;
@@ -87,7 +84,6 @@ pub struct Version {
 }
 
 impl Version {
-    #[must_use]
     pub fn etag(&self) -> String {
         format!("\"{}\"", codec::hex(&self.sha256))
     }
@@ -181,13 +177,11 @@ impl Row {
     }
 
     /// Returns `None` if the row refers to no upload, in which case its key is deleted.
-    #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CONTEXT, self))
     }
 
     /// Whether the row refers to this upload, which protects its chunks from deletion.
-    #[must_use]
     pub fn refers_to(&self, upload: UploadId) -> bool {
         self.extents().any(|extent| extent.upload == upload)
     }
@@ -197,18 +191,15 @@ impl Row {
     }
 
     /// The uploads whose chunks may be deleted once `next` has replaced this row.
-    #[must_use]
     pub fn uploads_dropped_by(&self, next: &Self) -> Vec<Extent> {
         self.extents().filter(|extent| !next.refers_to(extent.upload)).collect()
     }
 
     /// Whether [`Edit::Expire`] would change the row.
-    #[must_use]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.kept.iter().any(|kept| kept.has_expired(now_ms))
     }
 
-    #[must_use]
     pub fn keeps_uploads(&self) -> bool {
         !self.kept.is_empty()
     }

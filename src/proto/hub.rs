@@ -135,12 +135,10 @@ pub enum Consent {
 }
 
 impl Consent {
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Ask, Self::Always, Self::Never].into_iter().find(|consent| consent.name() == name)
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Ask => "ask",
@@ -151,12 +149,10 @@ impl Consent {
 }
 
 impl OfferKind {
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Release, Self::App].into_iter().find(|kind| kind.name() == name)
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Release => "release",
@@ -175,7 +171,6 @@ impl std::fmt::Display for VersionId {
 }
 
 impl RequestStatus {
-    #[must_use]
     pub fn label(self) -> &'static str {
         match self {
             Self::Open => "open",
@@ -188,7 +183,6 @@ impl RequestStatus {
 }
 
 impl RequestRecord {
-    #[must_use]
     pub fn status_at(&self, now_ms: u64) -> RequestStatus {
         let has_expired = now_ms.saturating_sub(self.received_ms) >= REQUEST_LIFETIME_MS;
         if self.status == RequestStatus::Open && has_expired { RequestStatus::Withdrawn } else { self.status }
@@ -218,17 +212,14 @@ impl HubState {
         }
     }
 
-    #[must_use]
     pub fn open_request(&self, now_ms: u64) -> Option<&RequestRecord> {
         self.requests.iter().find(|record| record.status_at(now_ms) == RequestStatus::Open)
     }
 
-    #[must_use]
     pub fn offer(&self, kind: OfferKind) -> Option<&Offer> {
         self.offers.iter().find(|offer| offer.id.kind == kind)
     }
 
-    #[must_use]
     pub fn automatic_bundles_today(&self, now_ms: u64) -> usize {
         let is_counted = |it: &&RequestRecord| {
             it.status == RequestStatus::SentAutomatically && is_within_day(it.received_ms, now_ms)
@@ -297,7 +288,6 @@ impl State {
     }
 
     /// The version that runs: for Ringfort, the oldest release of any machine.
-    #[must_use]
     pub fn running_version(&self, kind: OfferKind) -> Option<&str> {
         match kind {
             OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
@@ -309,13 +299,11 @@ impl State {
     }
 
     /// Whether this version would be an upgrade. Any version of an app is one for a site that has no app.
-    #[must_use]
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
         self.running_version(id.kind).is_none_or(|running| version::is_higher(&id.version, running))
     }
 
     /// The rolled-back versions, without one that an admin has since installed again.
-    #[must_use]
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
         // During a rollback of Ringfort, all machines may still run the bad release.
         let leaving = self.update.rollout.as_ref().filter(|it| it.is_back).map(|it| it.before.as_str());
@@ -327,7 +315,6 @@ impl State {
     }
 
     /// What in the control state keeps the update window from installing anything, as a phrase after "waits for".
-    #[must_use]
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self.update.rollout.as_ref().is_some_and(|it| !it.is_complete(&self.members));
         let obstacles = [

@@ -52,7 +52,6 @@ impl From<&IndexKey> for WireKey {
 }
 
 impl WireKey {
-    #[must_use]
     pub fn get(&self) -> Option<IndexKey> {
         IndexKey::parse(&self.0.0)
     }
@@ -67,7 +66,6 @@ impl WireKey {
 pub struct Sealed(Blob);
 
 impl Sealed {
-    #[must_use]
     pub fn of(key: &IndexKey, object: &Object) -> Self {
         Self(Blob(object.encode(key).into()))
     }
@@ -79,22 +77,18 @@ impl Sealed {
     }
 
     /// `bytes` come from [`Object::encode`].
-    #[must_use]
     pub fn of_encoded(bytes: bytes::Bytes) -> Self {
         Self(Blob(bytes))
     }
 
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0.0
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.0.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.0.is_empty()
     }
@@ -130,7 +124,6 @@ pub struct Merge {
 
 impl Merge {
     /// An upper bound on its bytes on the wire.
-    #[must_use]
     pub fn approx_size(&self) -> usize {
         self.key.0.0.len() + self.object.len() + 32
     }
@@ -149,7 +142,6 @@ pub enum Merged {
 
 impl Merged {
     /// As the answer to a single [`Request::Merge`].
-    #[must_use]
     pub fn response(self, round: u32) -> Response {
         match self {
             Self::Held(top) => Response::Held { top, round },
@@ -497,7 +489,6 @@ pub enum Notice {
 macro_rules! travels {
     ($type:ty, $context:expr, $body_bytes:expr) => {
         impl $type {
-            #[must_use]
             pub fn encode(&self) -> Vec<u8> {
                 let body_bytes: fn(&Self) -> usize = $body_bytes;
                 codec::seal_about(VERSION, $context, self, 128 + body_bytes(self))
@@ -546,7 +537,6 @@ fn read<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, DecodeEr
 
 impl RequestFrame {
     /// `None` if the key is invalid or the request is not about a single partition.
-    #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {
             Request::Merge { key, .. } | Request::Object { key } | Request::Where { key } => {

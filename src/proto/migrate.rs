@@ -30,7 +30,6 @@ const LEVEL_TWO: Level = Level(2);
 const SECOND_RELEASE: &str = "0.2.0";
 
 /// Whether the cluster has yet to raise its level. None of its nodes serves meanwhile.
-#[must_use]
 pub fn is_pending(state: &State) -> bool {
     state.level() < Level::OLDEST
 }
@@ -82,7 +81,6 @@ pub(crate) fn after_raise(state: &mut State, old: Level) {
 }
 
 /// [`Command::with_audit`] for a stopped node, whose directory may be of any release.
-#[must_use]
 pub fn with_audit(state: &State, command: Command, by: Attribution, what: String, record: AuditRecord) -> Command {
     if is_pending(state) {
         return Command::Ordered { by, what, command: Box::new(command) };

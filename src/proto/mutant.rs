@@ -147,7 +147,6 @@ pub enum Mutant {
 impl Mutant {
     /// Always false in the product.
     #[inline]
-    #[must_use]
     pub const fn is_on(self) -> bool {
         false
     }
@@ -162,7 +161,6 @@ thread_local! {
 impl Mutant {
     /// Whether this rule is broken in this thread's simulation.
     #[inline]
-    #[must_use]
     pub fn is_on(self) -> bool {
         ON.with(|on| on.get() == Some(self))
     }

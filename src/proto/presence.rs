@@ -39,13 +39,11 @@ const VERSION: u8 = 1;
 const SEAL: &[u8] = b"presence";
 
 /// The name of the internal bucket with the rows of a bucket.
-#[must_use]
 pub fn rows_bucket(bucket: BucketId) -> String {
     format!("{ROWS_BUCKET}{}", bucket.0)
 }
 
 /// Reverses [`rows_bucket`].
-#[must_use]
 pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
     name.strip_prefix(ROWS_BUCKET)?.parse().ok().map(BucketId)
 }
@@ -61,18 +59,15 @@ pub struct Row {
 }
 
 impl Row {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, SEAL, self)
     }
 
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         codec::unseal(VERSION, SEAL, bytes).ok()
     }
 
     /// Equal for rows that differ only in node and time, so that one can renew the other.
-    #[must_use]
     pub fn digest(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64_with_seed(&self.value.0, self.ttl_ms)
     }
@@ -82,20 +77,17 @@ impl Row {
         Self::decode(&sibling.live(0)?.1.0)
     }
 
-    #[must_use]
     pub fn all_of(object: &Object) -> Vec<Self> {
         object.siblings.iter().filter_map(Self::of).collect()
     }
 }
 
 /// Since when an id is present, and its value; none without a row.
-#[must_use]
 pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
     Some((rows.iter().map(|row| row.since_ms).min()?, &rows.last()?.value))
 }
 
 /// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is up.
-#[must_use]
 pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
     away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + UNHEARD_MS)
 }

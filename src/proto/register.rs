@@ -26,7 +26,6 @@ pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
 pub const REFUSED_MAX: usize = 16;
 
 /// The internal bucket with the refused states of a register.
-#[must_use]
 pub fn refused_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
@@ -34,7 +33,6 @@ pub fn refused_bucket(register: BucketId) -> String {
 /// The lowest floor of a restored register or task. The backup does not know which fences an earlier restore of it
 /// issued, but the clock advances faster than fences are taken. The fences stay below 2^53, so JavaScript represents
 /// them exactly.
-#[must_use]
 pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
     saved.max(wall_ms.saturating_mul(1000))
 }
@@ -80,12 +78,10 @@ fn also_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<Ra
 
 impl Row {
     /// The life that took the id last, unless it has released it or its fence is void.
-    #[must_use]
     pub fn holder(&self, floor: u64) -> Option<&str> {
         self.holder.as_deref().filter(|_| self.fence > floor)
     }
 
-    #[must_use]
     pub fn may_save(&self, fence: u64, floor: u64) -> bool {
         fence == self.fence && self.holder(floor).is_some()
     }
@@ -99,7 +95,6 @@ impl Row {
         (self.holder, self.since) = (None, None);
     }
 
-    #[must_use]
     pub fn state(&self) -> Option<Stored> {
         let json = self.state.as_ref().map(|json| json.get().as_bytes().to_vec());
         let body = json.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
@@ -109,7 +104,6 @@ impl Row {
     }
 
     /// Bytes of the state.
-    #[must_use]
     pub fn size(&self) -> Option<u64> {
         let of_base64 = || self.state_b64.as_ref().map(|text| text.trim_end_matches('=').len() * 3 / 4);
         self.state.as_ref().map(|json| json.get().len()).or_else(of_base64).map(|size| size as u64)

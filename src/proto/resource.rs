@@ -42,7 +42,6 @@ pub struct Resource {
 
 impl ResourceKind {
     /// The resource of this kind with this name. The internal sink that feeds the second site stands for that site.
-    #[must_use]
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP
@@ -53,7 +52,6 @@ impl ResourceKind {
         }
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Bucket => "bucket",
@@ -73,7 +71,6 @@ impl ResourceKind {
         }
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "bucket" | "queue" | "register" => Self::Bucket,
@@ -130,7 +127,6 @@ impl CallerName<'_> {
         self.0.split_once(':').unwrap_or(("token", self.0))
     }
 
-    #[must_use]
     pub fn resource(self) -> Resource {
         if [USERS, VISITORS].contains(&self.0) {
             return ResourceKind::User.named("");
@@ -153,7 +149,6 @@ impl fmt::Display for CallerName<'_> {
 }
 
 /// Whether `all` has every resource of `some`.
-#[must_use]
 pub fn contains_all(all: &[Resource], some: &[Resource]) -> bool {
     some.iter().all(|resource| all.contains(resource))
 }

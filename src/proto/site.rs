@@ -33,7 +33,6 @@ pub enum Direction {
 }
 
 impl Direction {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Both => "both",
@@ -42,17 +41,14 @@ impl Direction {
         }
     }
 
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Both, Self::Send, Self::Receive].into_iter().find(|direction| direction.name() == name)
     }
 
-    #[must_use]
     pub fn sends(self) -> bool {
         self != Self::Receive
     }
 
-    #[must_use]
     pub fn receives(self) -> bool {
         self != Self::Send
     }
@@ -78,7 +74,6 @@ pub struct Terms {
 }
 
 impl Terms {
-    #[must_use]
     pub fn reversed(&self) -> Self {
         Self { direction: self.direction.reversed(), ..self.clone() }
     }
@@ -125,7 +120,6 @@ pub struct Link {
 }
 
 impl Link {
-    #[must_use]
     pub fn dial(&self) -> Option<&Dial> {
         if let Role::Calls(dial) = &self.role { Some(dial) } else { None }
     }
@@ -166,7 +160,6 @@ pub enum SiteCommand {
 }
 
 impl SiteCommand {
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Invite(invite) => format!("invites a second site for {}", invite.terms.in_words()),

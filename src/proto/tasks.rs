@@ -48,12 +48,10 @@ pub enum TaskError {
 }
 
 impl TaskError {
-    #[must_use]
     pub fn invalid(field: &str, reason: impl ToString) -> Self {
         Self::Invalid { field: field.to_owned(), reason: reason.to_string() }
     }
 
-    #[must_use]
     pub fn conflict(task: &str, reason: &str) -> Self {
         Self::Conflict { task: task.to_owned(), reason: reason.to_owned() }
     }

@@ -25,7 +25,6 @@ pub struct Period {
 
 impl Period {
     /// None for anything else, and for a time before 1970.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let text = with_plain_offset(text.trim());
         let pieces = Pieces::parse(text.as_str()).ok()?;
@@ -45,7 +44,6 @@ impl Period {
     }
 
     /// Also takes how long ago, such as `10m`.
-    #[must_use]
     pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
         let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else { return Self::parse(text) };
         let at_ms = now_ms.saturating_sub(ago_ms);

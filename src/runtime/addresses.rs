@@ -39,7 +39,6 @@ impl Addresses {
     }
 
     /// The addresses that any node may hold, and that none announces.
-    #[must_use]
     pub fn shared(&self) -> Vec<IpAddr> {
         self.configuration.now().cluster_names.iter().filter_map(|name| name.parse().ok()).collect()
     }
@@ -50,19 +49,16 @@ impl Addresses {
     }
 
     /// The URLs of the listeners. Their host may be a wildcard address.
-    #[must_use]
     pub fn listening(&self) -> &[String] {
         self.listening.get().map_or(&[], Vec::as_slice)
     }
 
     /// The listeners' URLs in a form that a client can open.
-    #[must_use]
     pub fn to_open(&self) -> Vec<String> {
         self.openable(self.listening())
     }
 
     /// Where a browser finds the app's pages on this node.
-    #[must_use]
     pub fn web_url(&self) -> Option<String> {
         let first = self.web.borrow().bound.first()?.listen.to_string();
         self.configuration.now().web.url.clone().or_else(|| self.openable(&[first]).pop())
@@ -87,14 +83,12 @@ impl Addresses {
     }
 
     /// The URL to display: the first that other machines can reach, or else the first of all.
-    #[must_use]
     pub fn first_to_open(&self) -> Option<String> {
         let all = self.to_open();
         all.iter().find(|url| !listen::is_loopback(url)).or(all.first()).cloned()
     }
 
     /// Whether devices on other machines cannot reach this node.
-    #[must_use]
     pub fn is_loopback_only(&self) -> bool {
         self.first_to_open().is_some_and(|url| listen::is_loopback(&url))
     }

@@ -99,7 +99,6 @@ pub struct Permits {
 }
 
 impl Permits {
-    #[must_use]
     pub fn new(connections: ConnectionLimits) -> Self {
         let free = |places| Arc::new(Semaphore::new(places));
         let waits = waits_max(connections.all);
@@ -233,7 +232,6 @@ impl Permits {
     }
 
     /// Whether the request queue is full.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.waiting.available_permits() == 0
     }

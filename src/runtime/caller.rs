@@ -46,12 +46,10 @@ pub struct Caller {
 
 impl Caller {
     /// The owner of this node, through the local control socket.
-    #[must_use]
     pub fn local() -> Self {
         Self { name: "local owner".into(), scopes: [Scope::Admin].into(), via: Via::Local, ..Self::anonymous(None) }
     }
 
-    #[must_use]
     pub fn anonymous(from: Option<IpAddr>) -> Self {
         Self {
             name: "anonymous".into(),
@@ -68,7 +66,6 @@ impl Caller {
     }
 
     /// The token or session; `None` for the local owner and for anonymous callers.
-    #[must_use]
     pub fn credential(&self) -> Option<Credential> {
         let session = || self.session.map(|key| Credential::Session(key, Arc::clone(&self.scopes)));
         self.token.map(Credential::Token).or_else(|| self.device.clone().map(Credential::Device)).or_else(session)
@@ -81,7 +78,6 @@ impl Caller {
         IssuingAdmin::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(access_revoked_error)
     }
 
-    #[must_use]
     pub fn may(&self, need: Need) -> bool {
         (need == Need::Owner && self.via == Via::Local) || need.met_by(&self.scopes)
     }
@@ -104,19 +100,16 @@ impl Caller {
         }))
     }
 
-    #[must_use]
     pub fn is_app(&self) -> bool {
         self.name.starts_with(APP_PREFIX)
     }
 
     /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens new ones.
-    #[must_use]
     pub fn token_identity(&self) -> Option<u64> {
         self.token.map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
     /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has called it.
-    #[must_use]
     pub fn idempotency_scope(&self) -> Vec<u8> {
         let device = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
@@ -131,14 +124,12 @@ impl Caller {
     }
 
     /// Whether this caller may access only a part of the data.
-    #[must_use]
     pub fn is_limited(&self) -> bool {
         self.device.is_some() || !self.only.is_empty()
     }
 
     /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas for reads and
     /// writes.
-    #[must_use]
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         match &self.device {
             Some(device) => device.reaches(need, bucket, target),
@@ -147,19 +138,16 @@ impl Caller {
     }
 
     /// Whether this caller has the scope and may access the key.
-    #[must_use]
     pub fn may_at(&self, need: Need, bucket: &str, key: &Key) -> bool {
         self.may(need) && self.reaches(need, bucket, Target::Key(key.as_bytes()))
     }
 
     /// Whether this caller may access anything in a bucket, and so may see its definition.
-    #[must_use]
     pub fn reaches_into(&self, bucket: &str) -> bool {
         !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
     }
 
     /// Whether this caller may do nothing but pull sinks.
-    #[must_use]
     pub fn reaches_only_sinks(&self) -> bool {
         !self.only.is_empty() && self.only.iter().all(|area| matches!(area.subject(), Subject::Sink(_)))
     }
@@ -174,7 +162,6 @@ impl Caller {
     }
 
     /// The error for a request outside this caller's areas.
-    #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
         if self.is_app() {
             return NodeError::Forbidden(format!(

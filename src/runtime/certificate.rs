@@ -43,19 +43,16 @@ pub struct CertificateView {
 }
 
 impl CertificateView {
-    #[must_use]
     pub fn is_own(&self) -> bool {
         self.origin == OWN
     }
 
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates automatically.
-    #[must_use]
     pub fn warning(&self, now_ms: u64) -> Option<String> {
         self.expiry(now_ms).map(|(cause, to_do)| format!("{cause}; {to_do}"))
     }
 
     /// The two parts of [`Self::warning`]: the cause, and what to do.
-    #[must_use]
     pub fn expiry(&self, now_ms: u64) -> Option<(String, &'static str)> {
         let left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
         if self.is_own() || left >= CERTIFICATE_WARN {
@@ -90,7 +87,6 @@ pub struct Authority {
 pub struct CurrentAuthority(RwLock<Arc<Authority>>);
 
 impl CurrentAuthority {
-    #[must_use]
     pub fn new(authority: Authority) -> Self {
         Self(RwLock::new(Arc::new(authority)))
     }
@@ -116,12 +112,10 @@ impl Authority {
 }
 
 /// SHA-256 of a certificate in groups that can be read aloud: `sha256:9f86:d081:…`.
-#[must_use]
 pub fn fingerprint(der: &[u8]) -> String {
     in_groups(&Sha256::digest(der))
 }
 
-#[must_use]
 pub fn in_groups(sha256: &[u8]) -> String {
     let hex = codec::hex(sha256);
     let groups: Vec<String> =

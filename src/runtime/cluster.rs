@@ -309,13 +309,11 @@ impl Cluster {
         Forwarding { cluster: Arc::clone(self), job, ended }
     }
 
-    #[must_use]
     pub fn peer_status(&self) -> Arc<PeerStatuses> {
         Arc::clone(&self.peer_status.borrow())
     }
 
     /// Whether a peer runs a release that cannot follow the control state, and so judges by old tokens and buckets.
-    #[must_use]
     pub fn is_unsupported(&self, node: NodeId) -> bool {
         self.peer_status
             .borrow()
@@ -350,14 +348,12 @@ impl Cluster {
     }
 
     /// This node's drain, if one is in force.
-    #[must_use]
     pub fn diverted(&self) -> Option<Drain> {
         let state = self.control.state();
         state.member(self.who.node).and_then(drain_of)
     }
 
     /// Whether devices are asked to use other nodes, because this one is drained or stopping.
-    #[must_use]
     pub fn sends_away(&self) -> bool {
         self.stopping.has_begun() || self.diverted().is_some()
     }
@@ -379,7 +375,6 @@ impl Cluster {
     }
 
     /// Whether this node still has all that it has acknowledged. It serves only then.
-    #[must_use]
     pub fn is_whole(&self) -> bool {
         self.is_whole.load(Ordering::Acquire)
     }
@@ -389,7 +384,6 @@ impl Cluster {
     }
 
     /// The connections to the other nodes. `None` until the node is open.
-    #[must_use]
     pub fn wire(&self) -> Option<&Arc<dyn Wire>> {
         self.wire.get()
     }

@@ -22,7 +22,6 @@ pub struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Raises the limit of open files as far as the system allows. The rescue console has no `config`.
-    #[must_use]
     pub fn of_machine(config: Option<&Config>) -> Self {
         let files = open_files::raise_limit().unwrap_or_else(|error| {
             tracing::warn!(%error, "the limit of open files cannot be raised");
@@ -41,7 +40,6 @@ impl ConnectionLimits {
         Self { all, per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS) }
     }
 
-    #[must_use]
     pub fn of(all: usize) -> Self {
         Self { all, per_address: CONNECTIONS_PER_ADDRESS }
     }

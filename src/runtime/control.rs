@@ -65,13 +65,11 @@ impl Control {
     }
 
     /// This node's copy of the control state.
-    #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.group.state()
     }
 
     /// This node's copy of the control state, with its lookup tables.
-    #[must_use]
     pub fn view(&self) -> Arc<View> {
         let (index, state) = self.group.view();
         let cached = Arc::clone(&self.view.read());
@@ -278,7 +276,6 @@ impl Control {
     }
 
     /// The names of all nodes, including removed ones.
-    #[must_use]
     pub fn node_names(&self) -> BTreeMap<NodeId, String> {
         self.state().members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
     }

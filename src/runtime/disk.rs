@@ -82,7 +82,6 @@ impl DataDisk {
     }
 
     /// Free bytes below which writes are refused.
-    #[must_use]
     pub fn reserve(&self) -> u64 {
         self.reserve.load(Ordering::Relaxed)
     }
@@ -93,7 +92,6 @@ impl DataDisk {
     }
 
     /// The size of the default backups, which are deleted when writes need their space.
-    #[must_use]
     pub fn reclaimable(&self) -> u64 {
         self.reclaimable.load(Ordering::Relaxed)
     }
@@ -131,7 +129,6 @@ impl DataDisk {
     }
 
     /// Free and total space at the last measurement.
-    #[must_use]
     pub fn space(&self) -> Option<Space> {
         self.health.read().space
     }

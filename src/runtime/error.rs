@@ -214,7 +214,6 @@ pub enum NodeError {
 impl NodeError {
     /// The error text for support bundles, without anything that could quote a request. `None` if no part is known to
     /// be safe.
-    #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "a new error must not reach bundles unnoticed")]
     pub fn reason_for_support(&self) -> Option<String> {
         Some(match self {

@@ -62,19 +62,16 @@ impl HubClient {
     }
 
     /// The hub's address without the login.
-    #[must_use]
     pub fn address(&self) -> String {
         redact::addresses(self.server.url.trim_end_matches('/')).replacen("…@", "", 1)
     }
 
     /// See [`HubResponse::origin`].
-    #[must_use]
     pub fn origin(&self) -> String {
         format!("{} at {}", self.site, self.address())
     }
 
     /// The directory that takes this site's bundles.
-    #[must_use]
     pub fn inbox(&self) -> Vendor {
         self.at(&format!("v1/files/inbox/{}/", self.site))
     }

@@ -49,12 +49,10 @@ pub struct Outcomes {
 }
 
 impl<'t> Outcome<'t> {
-    #[must_use]
     pub fn new(activity: &'static str, (kind, object): (&'static str, &'t str), result: &'static str) -> Self {
         Self { activity, kind, object, token: "", result, detail: "", took: Duration::ZERO }
     }
 
-    #[must_use]
     pub fn series(&self) -> Series {
         let series = Series::new(self.activity, (self.kind, self.object), self.result, Measure::Count);
         Series { token: self.token.to_owned(), detail: self.detail.to_owned(), ..series }

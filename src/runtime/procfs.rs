@@ -16,24 +16,20 @@ use ringfort_observe::crash::Memory;
 const KERNEL_RECORDS_MAX: usize = 100_000;
 
 /// The id of the machine's current boot. Empty if the kernel does not provide it.
-#[must_use]
 pub fn boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// The number of OOM kills since the machine booted, if the kernel provides it.
-#[must_use]
 pub fn oom_kills() -> Option<u64> {
     procfs::vmstat().ok()?.remove("oom_kill")?.try_into().ok()
 }
 
 /// Whether [`oom_kills`] is available and still equals the earlier reading `before`.
-#[must_use]
 pub fn no_oom_kill_since(before: Option<u64>) -> bool {
     before.is_some() && before == oom_kills()
 }
 
-#[must_use]
 pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
     let status = process(pid).and_then(|it| it.status().ok());
     Memory {
@@ -45,7 +41,6 @@ pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
 }
 
 /// A process's address space limit in bytes. `None` if there is none.
-#[must_use]
 pub fn address_space_limit(pid: u32) -> Option<u64> {
     match process(pid)?.limits().ok()?.max_address_space.soft_limit {
         LimitValue::Value(bytes) => Some(bytes),
@@ -62,24 +57,20 @@ fn status_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Opt
 }
 
 /// The major page faults of this process so far.
-#[must_use]
 pub fn major_faults() -> Option<u64> {
     Some(Process::myself().ok()?.stat().ok()?.majflt)
 }
 
 /// The bytes of this process that are in swap.
-#[must_use]
 pub fn swapped_bytes() -> Option<u64> {
     status_bytes(Process::myself().ok()?.status().ok().as_ref(), |it| it.vmswap)
 }
 
-#[must_use]
 pub fn open_file_count(pid: u32) -> Option<u64> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
 }
 
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
-#[must_use]
 pub fn prometheus_metrics(started_s: u64) -> String {
     let status = Process::myself().and_then(|it| it.status()).ok();
     // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing a million sockets.
@@ -104,14 +95,12 @@ pub fn prometheus_metrics(started_s: u64) -> String {
 }
 
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
-#[must_use]
 pub fn is_stopped(pid: u32) -> bool {
     let state = process(pid).and_then(|it| it.stat().ok()).map(|stat| stat.state);
     matches!(state, Some('T' | 't'))
 }
 
 /// The threads of a process: name, state, and what each waits for in the kernel.
-#[must_use]
 pub fn describe_threads(pid: u32) -> Vec<String> {
     let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else { return Vec::new() };
     let describe = |task: Task| {
@@ -128,7 +117,6 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
 }
 
 /// The kernel's log lines about the OOM kill of a process. Empty if the log cannot be read.
-#[must_use]
 pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
     let Ok(mut log) = fs::OpenOptions::new().read(true).custom_flags(flags).open("/dev/kmsg") else {

@@ -111,7 +111,6 @@ pub struct Settings {
 impl Settings {
     /// The settings as configured, including the servers that a restored copy withholds. Use them only to display them,
     /// or for what an admin needs on a copy: signing in, and reading backups.
-    #[must_use]
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
@@ -200,7 +199,6 @@ impl Configuration {
         this
     }
 
-    #[must_use]
     pub fn now(&self) -> Arc<Settings> {
         Arc::clone(&self.in_force.borrow())
     }
@@ -265,7 +263,6 @@ impl Configuration {
     }
 
     /// Whether this is the node's own name or one of the configured ones.
-    #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         let is = |known: &String| known.eq_ignore_ascii_case(name);
         let settings = self.now();

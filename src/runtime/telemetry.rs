@@ -58,7 +58,6 @@ fn bucket_of(us: u64) -> usize {
 }
 
 /// The least latency of a bucket in microseconds: the inverse of `bucket_of`.
-#[must_use]
 pub fn bucket_floor_us(bucket: usize) -> u64 {
     let power = bucket / BUCKETS_PER_POWER;
     let step = (bucket % BUCKETS_PER_POWER) as u64;
@@ -113,14 +112,12 @@ impl Telemetry {
     }
 
     /// The number of requests served so far.
-    #[must_use]
     pub fn requests_total(&self) -> u64 {
         let classes = self.operations.iter().flat_map(|counters| &counters.classes);
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     /// The number of data requests served so far, which excludes the console and the management API.
-    #[must_use]
     pub fn data_requests_total(&self) -> u64 {
         let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
         let counters = values.flat_map(|(_, counters)| &counters.classes).chain([&self.other_data_requests]);
@@ -128,7 +125,6 @@ impl Telemetry {
     }
 
     /// The counts so far, in the order of [`OPERATIONS`].
-    #[must_use]
     pub fn counts(&self) -> [Counts; OPERATION_COUNT] {
         self.operations.each_ref().map(|counters| Counts {
             classes: counters.classes.each_ref().map(|counter| counter.load(Ordering::Relaxed)),
@@ -137,7 +133,6 @@ impl Telemetry {
     }
 
     /// The text of `/metrics`.
-    #[must_use]
     pub fn prometheus_metrics(&self, gauges: &[Gauge]) -> String {
         let mut text = String::new();
         // Writing to a String cannot fail.

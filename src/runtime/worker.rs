@@ -24,7 +24,6 @@ tokio::task_local! {
 }
 
 /// The name of the current task, if this module started it.
-#[must_use]
 pub fn name() -> Option<&'static str> {
     NAME.try_with(|name| *name).ok()
 }
@@ -34,7 +33,6 @@ pub fn named<T>(name: &'static str, task: impl Future<Output = T>) -> impl Futur
     NAME.scope(name, task)
 }
 
-#[must_use]
 pub fn running() -> usize {
     tasks::running()
 }

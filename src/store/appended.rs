@@ -12,7 +12,6 @@ const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"appended until";
 
 /// Returns 0 if the file is unreadable, so the node uses its clock.
-#[must_use]
 pub fn read(dir: &Path) -> u64 {
     fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
 }

@@ -7,7 +7,6 @@ static ARE_SMALL: LazyLock<bool> =
     LazyLock::new(|| cfg!(debug_assertions) && std::env::var_os("RINGFORT_TEST_SMALL_CACHES").is_some());
 
 /// The limit of a cache or memtable, in bytes or entries.
-#[must_use]
 pub fn scaled(usual: u64) -> u64 {
     if *ARE_SMALL { usual / 16 } else { usual }
 }

@@ -39,7 +39,6 @@ pub struct Listing {
 }
 
 impl Crashes {
-    #[must_use]
     pub fn of(data: &Path) -> Self {
         Self { dir: data.join("crashes") }
     }
@@ -97,7 +96,6 @@ impl Crashes {
         Ok(())
     }
 
-    #[must_use]
     pub fn bytes_of(&self, node: NodeId) -> u64 {
         let theirs = self.names(REPORT).unwrap_or_default().into_iter().filter(|id| id.node() == node);
         theirs.filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok()).map(|metadata| metadata.len()).sum()
@@ -114,7 +112,6 @@ impl Crashes {
     }
 
     /// Oldest first.
-    #[must_use]
     pub fn undelivered(&self) -> Vec<CrashId> {
         self.names(TODO).unwrap_or_default()
     }

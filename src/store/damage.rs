@@ -44,7 +44,6 @@ impl Damage {
 
     /// Rises after each repair. Keys then become readable without an event, so whoever has skipped damaged keys must scan
     /// again.
-    #[must_use]
     pub fn repairs(&self) -> u64 {
         self.repairs.load(Ordering::Acquire)
     }
@@ -55,12 +54,10 @@ impl Damage {
     }
 
     /// Whether any was found.
-    #[must_use]
     pub fn is_known(&self) -> bool {
         self.is_known.load(Ordering::Relaxed)
     }
 
-    #[must_use]
     pub fn met(&self) -> Met {
         self.met.lock().clone()
     }

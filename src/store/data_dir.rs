@@ -38,7 +38,6 @@ impl Drop for DataDir {
 
 /// Whether this directory was copied while a node ran in it, so that its files are from different moments. The lock
 /// file of such a copy holds an inode number other than its own.
-#[must_use]
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
     let named = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());
@@ -76,12 +75,10 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), lock })
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    #[must_use]
     pub fn sub(&self, name: &str) -> PathBuf {
         debug_assert!(SUBDIRS.contains(&name));
         self.path.join(name)
@@ -140,7 +137,6 @@ fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
 }
 
 /// Whether a write failed for lack of space or quota.
-#[must_use]
 pub fn is_disk_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
@@ -175,7 +171,6 @@ fn no_link() -> fs::OpenOptions {
 }
 
 /// Describes what keeps this process from using a data directory. Changes nothing.
-#[must_use]
 pub fn troubles(dir: &Path) -> Vec<String> {
     let me = rustix::process::geteuid().as_raw();
     let mut troubles = Vec::new();
@@ -219,7 +214,6 @@ pub fn make(path: &Path) -> io::Result<()> {
 }
 
 /// An unused `.lost-N` name beside a file or directory.
-#[must_use]
 pub fn aside_name(path: &Path) -> PathBuf {
     let name = |n: u32| path.with_extension(format!("lost-{n}"));
     (1..).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0))

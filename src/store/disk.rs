@@ -72,7 +72,6 @@ pub struct FsDisk {
 
 impl FsDisk {
     /// The directory must exist.
-    #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { dir }
     }

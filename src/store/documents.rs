@@ -21,7 +21,6 @@ pub struct Served {
 }
 
 /// Without a readable file, the node uses the cluster's seal and its clock.
-#[must_use]
 pub fn read(dir: &Path) -> Served {
     fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
 }

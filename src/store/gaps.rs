@@ -60,24 +60,20 @@ pub enum Extent {
 }
 
 impl Gap {
-    #[must_use]
     pub fn partition(&self) -> PartitionId {
         IndexKey::of_record(&self.keys.start).partition()
     }
 
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         *self.keys.start <= *key && *key < *self.keys.end && self.leaves.has(key)
     }
 
     /// Whether `other` is this gap, or a part of it.
-    #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         self.keys.start <= other.keys.start && other.keys.end <= self.keys.end && self.leaves == other.leaves
     }
 
     /// The part of the gap that lies in a bucket.
-    #[must_use]
     pub fn in_bucket(&self, bucket: BucketId) -> Option<Self> {
         let start = IndexKey::in_partition(self.partition(), bucket, &[]).as_bytes().to_vec();
         let keys =
@@ -87,7 +83,6 @@ impl Gap {
 
     /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after` itself. `None` where the
     /// gap's bound is no key.
-    #[must_use]
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.keys;
@@ -143,30 +138,25 @@ impl Gaps {
         Ok(Self { path: Some(path), has_any: (!all.is_empty()).into(), all: all.into(), writing: Mutex::new(()) })
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.has_any.load(Ordering::Acquire)
     }
 
-    #[must_use]
     pub fn all(&self) -> Vec<Gap> {
         self.all.read().clone()
     }
 
     /// The partitions with gaps that the scrub has yet to narrow.
-    #[must_use]
     pub fn unverified(&self) -> Partitions {
         self.all.read().iter().filter(|gap| gap.extent == Extent::Unverified).map(Gap::partition).collect()
     }
 
     /// Whether a key that is absent may have existed.
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         self.any(|gap| gap.contains(key))
     }
 
     /// Whether the stored value of a key may be outdated.
-    #[must_use]
     pub fn hides_newer(&self, key: &[u8]) -> bool {
         self.any(|gap| gap.hides_newer && gap.contains(key))
     }
@@ -176,13 +166,11 @@ impl Gaps {
     }
 
     /// Whether a scan of `from..to` may be incomplete.
-    #[must_use]
     pub fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
         self.any(|gap| gap.overlaps(from, to))
     }
 
     /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in [`Gap::listing_bounds`].
-    #[must_use]
     pub fn affects(
         &self,
         partition: PartitionId,

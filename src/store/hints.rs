@@ -19,14 +19,12 @@ pub struct HintFiles {
 }
 
 /// The bytes that a hint takes in a file.
-#[must_use]
 pub fn bytes_of(key: &IndexKey) -> u64 {
     2 + key.as_bytes().len() as u64
 }
 
 impl HintFiles {
     /// The first hint creates the directory.
-    #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { dir }
     }

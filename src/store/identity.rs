@@ -196,7 +196,6 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
 }
 
 /// The highest format level that anything in the data directory may have.
-#[must_use]
 pub fn level(dir: &Path) -> Level {
     marked(dir).and_then(|marked| marked.format).map(|format| format.level).unwrap_or_default()
 }

@@ -55,7 +55,6 @@ pub struct Change<'a> {
 }
 
 impl<'a> Change<'a> {
-    #[must_use]
     pub fn all_of(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
         changes.iter().map(|(key, object)| Self { key, object: object.as_deref() }).collect()
     }

@@ -116,12 +116,10 @@ impl Writer {
     }
 
     /// The position of the next line.
-    #[must_use]
     pub fn position(&self) -> u64 {
         self.base + self.segment_bytes()
     }
 
-    #[must_use]
     pub fn reader(&self) -> Reader {
         Reader::new(self.dir.clone(), self.read)
     }

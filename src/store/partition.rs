@@ -268,7 +268,6 @@ pub struct Store<D: Disk, I: Index> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    #[must_use]
     pub fn actor(&self) -> Actor {
         *self.actor.read()
     }
@@ -287,34 +286,28 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Whether local writes are blocked until [`Self::renew`], because the journal refused one.
-    #[must_use]
     pub fn is_burnt(&self) -> bool {
         self.shared.burnt.load(Ordering::Acquire)
     }
 
-    #[must_use]
     pub fn journal(&self) -> &Journal<D> {
         &self.journal
     }
 
-    #[must_use]
     pub fn progress(&self) -> &follow::Progress {
         &self.progress
     }
 
     /// Bytes that are submitted but not yet in the index.
-    #[must_use]
     pub fn overlay_bytes(&self) -> usize {
         self.shared.overlay_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes of the index on disk.
-    #[must_use]
     pub fn index_bytes(&self) -> u64 {
         self.shared.index.bytes() + self.shared.fields.bytes() + self.summaries().due().bytes()
     }
 
-    #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.shared.is_short_of_space.load(Ordering::Relaxed)
     }
@@ -462,19 +455,16 @@ impl<D: Disk, I: Index> Store<D, I> {
         )
     }
 
-    #[must_use]
     pub fn summaries(&self) -> &Summaries {
         &self.shared.summaries
     }
 
     /// Whether a partition's summary includes all its writes, and none is recent enough to be in flight to other owners.
-    #[must_use]
     pub fn is_settled(&self, partition: PartitionId) -> bool {
         let is_applied = self.shared.lock(partition).overlay.is_empty();
         is_applied && self.summaries().is_quiet(partition)
     }
 
-    #[must_use]
     pub fn floor(&self, partition: PartitionId) -> u64 {
         self.shared.lock(partition).floor.get()
     }
@@ -490,7 +480,6 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// The highest purged stamp of a partition that this node knows of.
-    #[must_use]
     pub fn purged(&self, partition: PartitionId) -> Option<Stamp> {
         self.shared.lock(partition).purged
     }
@@ -513,18 +502,15 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// The recently committed keys of watched buckets.
-    #[must_use]
     pub fn feeds(&self) -> &feeds::Feeds {
         &self.shared.feeds
     }
 
-    #[must_use]
     pub fn log_events(&self) -> &logs::LogEvents {
         &self.shared.log_events
     }
 
     /// The damage that reads have found.
-    #[must_use]
     pub fn damage(&self) -> &Damage {
         &self.shared.damage
     }

@@ -27,14 +27,12 @@ fn who(path: &Path) -> io::Result<Who> {
 
 impl Roots {
     /// Records the watched directories that exist.
-    #[must_use]
     pub fn note(data: &Path) -> Self {
         Self(WATCHED.into_iter().filter_map(|name| Some((name, who(&data.join(name)).ok()?))).collect())
     }
 
     /// The first directory that is missing or was replaced. One that cannot be checked counts as present. A missing
     /// journal is left to [`Files`], because a start recovers it like its files.
-    #[must_use]
     pub fn gone(&self, data: &Path) -> Option<PathBuf> {
         let is_gone = |(name, was): &(&'static str, Who)| {
             let path = data.join(name);

@@ -60,7 +60,6 @@ pub enum Choice {
 
 impl Slots {
     /// An unreadable file gives the default, so the installed program runs.
-    #[must_use]
     pub fn read(data: &Path) -> Self {
         let bytes = fs::read(state_of(data)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
@@ -98,7 +97,6 @@ impl Slots {
     }
 
     /// Whether this machine has rolled back from this release and starts another one next.
-    #[must_use]
     pub fn has_left(&self, release: &str) -> bool {
         self.refused.as_ref().is_some_and(|refused| refused.release == release)
             && self.current.as_deref() != Some(release)
@@ -113,7 +111,6 @@ impl Slots {
 }
 
 /// The release that this machine can roll back to on its own.
-#[must_use]
 pub fn way_back(data: &Path) -> Option<String> {
     let Slots { current, previous, trial, .. } = Slots::read(data);
     // The format level may have risen just before the worker could record that the update is finished.
@@ -135,12 +132,10 @@ fn state_of(data: &Path) -> PathBuf {
     data.join("slots/state.json")
 }
 
-#[must_use]
 pub fn directory(data: &Path, release: &str) -> PathBuf {
     data.join("slots").join(release)
 }
 
-#[must_use]
 pub fn program(data: &Path, release: &str) -> PathBuf {
     directory(data, release).join("ringfort")
 }

@@ -29,19 +29,16 @@ pub struct Files {
 
 impl Space {
     /// Whether free bytes are below `reserve`, or inodes are short.
-    #[must_use]
     pub fn is_short(&self, reserve: u64) -> bool {
         self.free < reserve || self.short_of_files().is_some()
     }
 
     /// The number of free inodes, if it is too low.
-    #[must_use]
     pub fn short_of_files(&self) -> Option<u64> {
         self.files.filter(|files| files.free < FILES_RESERVE.min(files.total / 10)).map(|files| files.free)
     }
 
     /// Whether there are enough inodes for an index checkpoint.
-    #[must_use]
     pub fn has_files_for_a_proof(&self) -> bool {
         self.files.is_none_or(|files| files.free >= PROOF_FILES)
     }

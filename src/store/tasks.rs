@@ -22,7 +22,6 @@ pub struct LocalTasks {
 }
 
 /// Without a readable file, the tasks go on with their next tick.
-#[must_use]
 pub fn read(dir: &Path) -> LocalTasks {
     let read =
         fs::read(dir.join(NAME)).and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other));

@@ -60,7 +60,6 @@ pub struct Exports {
 }
 
 impl Exports {
-    #[must_use]
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
         Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
     }

@@ -34,7 +34,6 @@ pub struct AuditPage {
 }
 
 impl Access {
-    #[must_use]
     pub fn audit(&self, chain: Chain, after: u64, limit: usize) -> AuditPage {
         let state = self.control.state();
         let log = state.audit_chain(chain);
@@ -47,7 +46,6 @@ impl Access {
     }
 
     /// Whether the hashes of a whole chain verify.
-    #[must_use]
     pub fn audit_holds(&self, chain: Chain) -> bool {
         self.control.state().audit_chain(chain).verify().is_ok()
     }

@@ -138,7 +138,6 @@ impl Certificates {
 
     /// The last issued certificate, if it is from this authority and valid now. Its names may be outdated, so it is a
     /// fallback for when no new one can be issued.
-    #[must_use]
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
         self.issued(&pem, WallTime::now().as_millis())
@@ -158,7 +157,6 @@ impl Certificates {
 
 /// The certificate for a node that is not running: the customer's, else the last issued one, even if that has expired.
 /// For someone who must inspect a failing node, a browser warning is better than no access.
-#[must_use]
 pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
     let given =
         files.and_then(|files| customers(files).inspect_err(|error| tracing::error!(%error, "certificate")).ok());

@@ -21,7 +21,6 @@ const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
 const REFUTED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
-#[must_use]
 pub fn remembered(data: &Path) -> OnceLock<String> {
     removed::reason(&data.join("identity")).map(OnceLock::from).unwrap_or_default()
 }

@@ -157,7 +157,6 @@ impl Access {
     }
 
     /// Checks a caller again during a long-running request.
-    #[must_use]
     pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
         let Some(credential) = caller.credential() else { return caller.may(need) };
         let state = self.control.state();

@@ -106,7 +106,6 @@ impl Access {
     }
 
     /// Sorted by name.
-    #[must_use]
     pub fn users(&self) -> Vec<UserView> {
         let state = self.control.state();
         let now_ms = WallTime::now().as_millis();
@@ -127,7 +126,6 @@ impl Access {
         state.users.iter().map(view).collect()
     }
 
-    #[must_use]
     pub fn has_password(&self, name: &str) -> bool {
         self.control.state().users.get(name).is_some_and(User::has_password)
     }

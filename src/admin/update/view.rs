@@ -74,7 +74,6 @@ pub struct MachineView {
 }
 
 impl Updates {
-    #[must_use]
     pub fn view(&self) -> UpdateView {
         let state = self.control.state();
         let last = state.update.rollout.as_ref();

@@ -51,7 +51,6 @@ impl WebSection {
     }
 
     /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the handler.
-    #[must_use]
     pub fn is_public(&self, path: &str) -> bool {
         self.public.iter().any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
     }
@@ -89,7 +88,6 @@ fn matches(entry: &str, path: &str) -> bool {
 
 impl Manifest {
     /// Whether the app has pages and fleets, and does not say which of its paths are for devices.
-    #[must_use]
     pub fn leaves_staff_paths_open(&self) -> bool {
         !self.fleets.is_empty() && self.web.as_ref().is_some_and(|web| web.devices.is_none())
     }
@@ -120,14 +118,12 @@ pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest
     paths.into_iter().filter(|path| !is_open(path)).collect()
 }
 
-#[must_use]
 pub fn is_handler_path(path: &str) -> bool {
     path == "/app" || path.starts_with("/app/")
 }
 
 /// The one spelling of a path that both the access check and the handler see (RFC 3986 §6.2.2.2). `None` for a path that
 /// a router could resolve to another one.
-#[must_use]
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     // An app may decode a parameter that its router has decoded already.
     let once = percent_decode_str(path).decode_utf8().ok()?;

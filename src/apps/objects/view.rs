@@ -69,7 +69,6 @@ impl Objects {
         if is_known { Ok(view) } else { Err(ObjectError::Refused(Refusal::Absent).into()) }
     }
 
-    #[must_use]
     pub fn classes(&self) -> Vec<String> {
         self.host.package().map(|package| package.manifest.objects.keys().cloned().collect()).unwrap_or_default()
     }

@@ -10,14 +10,12 @@ use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
     /// Whether the worker has a log yet and polls this buffer.
-    #[must_use]
     pub fn is_heard(&self) -> bool {
         self.word(word::HEARS) != 0
     }
 
     /// Appends a line for the worker after the `said` bytes already written. Returns the new total, which is unchanged
     /// if the line does not fit.
-    #[must_use]
     pub fn say(&self, said: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = said + bytes.len() as u64;
@@ -49,7 +47,6 @@ impl Board {
 
 /// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call shows the supervisor
 /// that the worker is reading.
-#[must_use]
 pub fn hear(from: u64) -> Vec<u8> {
     BOARD.get().map(|board| board.hear(from)).unwrap_or_default()
 }

@@ -79,42 +79,36 @@ impl<C: Clock> Timestamp<C> {
 
     /// Reads the clock.
     #[inline]
-    #[must_use]
     pub fn now() -> Self {
         Self::from_millis(C::read())
     }
 
     /// The instant `ms` after the clock's zero. The number must come from the same clock.
     #[inline]
-    #[must_use]
     pub const fn from_millis(ms: u64) -> Self {
         Self(ms, PhantomData)
     }
 
     /// Milliseconds since the clock's zero.
     #[inline]
-    #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
     /// The time from `earlier` to this instant, or zero if `earlier` is later.
     #[inline]
-    #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
     /// The time since this instant, or zero if it is in the future. Reads the clock.
     #[inline]
-    #[must_use]
     pub fn elapsed(self) -> Duration {
         Self::now().since(self)
     }
 
     /// The time until this instant, or zero if it has passed. Reads the clock.
     #[inline]
-    #[must_use]
     pub fn remaining(self) -> Duration {
         self.since(Self::now())
     }
@@ -122,7 +116,6 @@ impl<C: Clock> Timestamp<C> {
 
 impl WallTime {
     /// This instant as [`rfc3339`] writes it.
-    #[must_use]
     pub fn rfc3339(self) -> String {
         rfc3339(self.0)
     }
@@ -131,7 +124,6 @@ impl WallTime {
 impl SteadyTime {
     /// The first instant of this clock, taken from the wall clock.
     #[inline]
-    #[must_use]
     pub fn origin() -> Self {
         let (_, wall) = *ORIGIN;
         Self::from_millis(wall.as_millis())

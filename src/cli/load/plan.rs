@@ -58,7 +58,6 @@ pub struct Plan {
 
 impl Plan {
     /// The beginning of a schedule.
-    #[must_use]
     pub fn new(shape: Shape) -> Self {
         Self { shape, random: Random(SplitMix64::seed_from_u64(shape.seed)), last: Duration::ZERO, turns: 0 }
     }

@@ -61,7 +61,6 @@ impl ImportFile {
         Ok(Self { source, format })
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.source.len == Some(0)
     }

@@ -83,7 +83,6 @@ pub struct OtherOwner {
 }
 
 impl Repair {
-    #[must_use]
     pub fn convergence(&self) -> Convergence {
         let partitions = self.partitions_compared();
         let others = partitions.iter().flat_map(|partition| &partition.others);

@@ -37,7 +37,6 @@ pub struct Condition {
 impl Test {
     pub const ALL: [Self; 5] = [Self::Contains, Self::Is, Self::IsNot, Self::AtLeast, Self::Below];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Contains => "contains",
@@ -69,20 +68,17 @@ impl Condition {
         })
     }
 
-    #[must_use]
     pub fn is_used(&self) -> bool {
         !self.column.is_empty()
     }
 
     /// As a further part of an address.
-    #[must_use]
     pub fn in_query(&self) -> String {
         let pairs = self.parameters.into_iter().zip([self.column.as_str(), self.test.name(), self.text.as_str()]);
         let pairs = pairs.filter(|_| self.is_used());
         pairs.flat_map(|(name, value)| [format!("&{name}="), data::escape(value.as_bytes())]).collect()
     }
 
-    #[must_use]
     pub fn holds(&self, object: &Object) -> bool {
         match self.test {
             _ if !self.is_used() => true,

@@ -86,7 +86,6 @@ impl Editor {
     }
 
     /// An editor of one of a key's values, or of a first one where there is none.
-    #[must_use]
     pub fn of(bucket: &str, key: &Key, value: Option<&Value>, number: usize) -> Self {
         let url = data::key_url(bucket, "key", key.as_bytes());
         let live = value.and_then(|value| {

@@ -47,7 +47,6 @@ impl<'de> Deserialize<'de> for Members {
 }
 
 /// The fields of a value; none where it is no flat object, or where a form would change it.
-#[must_use]
 pub fn of(text: &str) -> Vec<Field> {
     let members = serde_json::from_str::<Members>(text).map(|members| members.0).unwrap_or_default();
     let names: BTreeSet<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
@@ -67,7 +66,6 @@ fn field(name: &str, raw: &str) -> Option<Field> {
 }
 
 /// The fields that a form sent; none where it has a text instead.
-#[must_use]
 pub fn sent(form: &Form) -> Vec<Field> {
     let fields = form.all("name").zip(form.all("field")).zip(form.all("kind"));
     fields

@@ -34,7 +34,6 @@ pub struct Column {
 }
 
 impl Column {
-    #[must_use]
     pub fn of(path: &[String]) -> Self {
         Self { name: path.join("/"), pointer: pointer::join(path), path: path.to_vec() }
     }
@@ -99,7 +98,6 @@ fn has_text(value: &Value, phrase: &Phrase) -> bool {
 }
 
 /// Whether a value, or its field at this path, has the phrase.
-#[must_use]
 pub fn contains(object: &Object, path: &[String], phrase: &Phrase) -> bool {
     let now_ms = WallTime::now().as_millis();
     let mut found = object.siblings.iter().filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));

@@ -16,7 +16,6 @@ pub struct Flow {
 }
 
 impl Flow {
-    #[must_use]
     pub fn of(node: &Node, bucket: &str) -> Self {
         let state = node.control.state();
         let sources = |mode: Mode| {
@@ -38,12 +37,10 @@ impl Flow {
         }
     }
 
-    #[must_use]
     pub fn sends_changes(&self) -> bool {
         self.goes_to_second_site || !self.sinks.is_empty()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.mirror.is_none() && self.sources.is_empty() && !self.sends_changes()
     }

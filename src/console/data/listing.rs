@@ -213,7 +213,6 @@ impl ListOptions<'_> {
     }
 }
 
-#[must_use]
 pub fn entries(found: &Found) -> Vec<Entry> {
     found.rows.iter().map(|(listed, object)| Entry::of(listed.clone(), object.as_deref())).collect()
 }
@@ -230,7 +229,6 @@ fn position(way: &str, key: Option<Vec<u8>>) -> Option<String> {
     key.map(|key| format!("{way}={}", data::escape(&key)))
 }
 
-#[must_use]
 pub fn total(count: u64, is_whole: bool) -> String {
     format!("{}{}", if is_whole { "" } else { "at least " }, show::plural(count, "key", "keys"))
 }

@@ -29,7 +29,6 @@ pub enum View {
 
 impl View {
     /// The view with this name; the fitting one for any other.
-    #[must_use]
     pub fn parse(name: &str) -> Self {
         match name {
             "text" => Self::Text,
@@ -39,7 +38,6 @@ impl View {
     }
 
     /// Its name in an address.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Fitting => "fitting",
@@ -63,7 +61,6 @@ pub struct Preview {
 }
 
 /// The type of a picture that is shown: its bytes must be what its type says.
-#[must_use]
 pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     let webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
     let known = [
@@ -81,7 +78,6 @@ fn essence(content_type: &str) -> String {
 }
 
 /// Whether a type says JSON.
-#[must_use]
 pub fn says_json(content_type: &str) -> bool {
     let essence = essence(content_type);
     essence == "application/json" || essence == "text/json" || essence.ends_with("+json")
@@ -93,7 +89,6 @@ pub struct Verbatim(String);
 
 impl Verbatim {
     /// Whether there is nothing to show.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -108,7 +103,6 @@ impl Verbatim {
     }
 
     /// Bytes of a text as it is sent.
-    #[must_use]
     pub fn weight(text: &str) -> usize {
         text.chars().map(|letter| Self::escape(letter).map_or(letter.len_utf8(), str::len)).sum()
     }
@@ -145,7 +139,6 @@ impl fmt::Display for Verbatim {
 impl HtmlSafe for Verbatim {}
 
 /// Shows at most `bytes_max` bytes of a value, as they are sent.
-#[must_use]
 pub fn of(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Preview {
     let Shown { name, text, picture, note } = shown(content_type, bytes, view, bytes_max);
     let (text, whole) = Verbatim::beginning(text, bytes_max);

@@ -22,7 +22,6 @@ pub struct Promise {
 }
 
 /// Puts a definition into words.
-#[must_use]
 pub fn of(definition: &Definition) -> Promise {
     let Definition { kind, n, r, w, ttl_ms, .. } = *definition;
     let weak = definition.is_weak();
@@ -74,13 +73,11 @@ fn survives(n: u8, w: u8) -> String {
 }
 
 /// `30 days`; `None` for ever.
-#[must_use]
 pub fn life(ttl_ms: Option<u64>) -> Option<String> {
     ttl_ms.map(|ms| if ms < 1000 { format!("{ms} ms") } else { units::duration(ms / 1000) })
 }
 
 /// What becomes of two writers at once, in a word or two.
-#[must_use]
 pub fn kind_words(kind: Kind) -> &'static str {
     match kind {
         Kind::Siblings => "both values are kept",

@@ -99,7 +99,6 @@ fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Ve
 }
 
 /// Says which strong fields a read lacks.
-#[must_use]
 pub fn unavailable(value: Option<&Value>) -> Option<Notice> {
     let names = Some(value?.unavailable.join(", ")).filter(|names| !names.is_empty())?;
     Some(Notice {

@@ -77,7 +77,6 @@ impl Address {
 }
 
 /// Code for one key in every language.
-#[must_use]
 pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     let address = Address::of(origin, bucket, key);
     let fill = |program: &str, environment: &str| address.fill(program, environment);
@@ -144,7 +143,6 @@ const DOTS: &str =
     "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
 
 /// Lines that import a file into a bucket.
-#[must_use]
 pub fn import(origin: &str, bucket: &str) -> String {
     let name = data::escape(bucket.as_bytes());
     format!(

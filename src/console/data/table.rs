@@ -94,7 +94,6 @@ impl Cell {
 
 impl Entry {
     /// Of several siblings it shows the latest.
-    #[must_use]
     pub fn of(listed: Listed, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live = || object.into_iter().flat_map(|object| object.live(now_ms));
@@ -108,7 +107,6 @@ impl Entry {
     }
 
     /// `stored_type` is a content type with its coding.
-    #[must_use]
     pub fn of_body(listed: Listed, stored_type: &str, body: &[u8]) -> Self {
         let mut entry = Self { listed, siblings: 1, fields: Vec::new() };
         entry.add_body(coding::split(stored_type).1, body);
@@ -116,13 +114,11 @@ impl Entry {
     }
 
     /// With a remark in place of its value.
-    #[must_use]
     pub fn unread(listed: Listed, why: &str) -> Self {
         Self { listed, siblings: 1, fields: vec![(Vec::new(), Cell::remark(why))] }
     }
 
     /// `None` if the key is deleted or has expired.
-    #[must_use]
     pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
         value.object.live(value.now_ms).next()?;
         let (size, at_ms) = value.object.size_and_time(value.now_ms);
@@ -178,7 +174,6 @@ impl Entry {
 }
 
 /// The columns of these entries in the order in which they appear, and whether some are left out. `wanted` never is.
-#[must_use]
 pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool) {
     let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
     for (place, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
@@ -195,7 +190,6 @@ pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool
 
 impl Table {
     /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
-    #[must_use]
     pub fn of(bucket: &str, entries: &[Entry], wanted: Option<&Column>, bytes_max: usize) -> Self {
         let (columns, is_narrowed) = columns(entries, wanted);
         let headings: Vec<_> = columns.into_iter().map(|column| Heading::of(column, entries)).collect();
@@ -239,7 +233,6 @@ impl Row {
     }
 
     /// Lets its check box keep its state when the table is drawn again.
-    #[must_use]
     pub fn id(&self) -> String {
         codec::hex(&checksum::sha256(&[&self.listed.key])).chars().take(16).collect()
     }

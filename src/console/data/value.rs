@@ -93,7 +93,6 @@ pub struct Base {
 
 impl Base {
     /// That of a read.
-    #[must_use]
     pub fn of(value: Option<&Value>) -> Self {
         Self { state: Keys::state_of(value), context: value.map(|value| value.context.clone()).unwrap_or_default() }
     }

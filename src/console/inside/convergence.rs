@@ -61,7 +61,6 @@ struct Row {
 }
 
 /// How a machine stands, in words.
-#[must_use]
 pub fn light(row: &NodeConvergence) -> Light {
     let is_split = row.differs_in.iter().any(|part| matches!(part, Part::Control | Part::Layout));
     let (kind, icon, word) = match row.verdict {
@@ -77,7 +76,6 @@ pub fn light(row: &NodeConvergence) -> Light {
 }
 
 /// What stands behind that word.
-#[must_use]
 pub fn why(row: &NodeConvergence) -> String {
     let in_words = |part: &Part| match part {
         Part::Control => "the settings of the cluster",
@@ -100,13 +98,11 @@ pub fn why(row: &NodeConvergence) -> String {
 }
 
 /// Seconds as half a sentence: `14 s`, `3 min`.
-#[must_use]
 pub fn seconds(seconds: &u64) -> String {
     units::duration(*seconds)
 }
 
 /// How long ago a time in RFC 3339 was.
-#[must_use]
 pub fn ago(at: Option<&str>) -> String {
     match at.and_then(time::parse_rfc3339) {
         Some(at_ms) => format!("{} ago", units::duration(WallTime::from_millis(at_ms).elapsed().as_secs())),

@@ -66,7 +66,6 @@ pub struct Last {
 }
 
 /// Draws them.
-#[must_use]
 pub fn draw(view: &LastView) -> Last {
     let looks = view.figures.as_slice();
     Last {

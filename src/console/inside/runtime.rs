@@ -135,13 +135,11 @@ pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
 }
 
 /// Bytes, or a dash where the kernel does not tell.
-#[must_use]
 pub fn bytes(bytes: &Option<u64>) -> String {
     bytes.map_or_else(|| "not known".to_owned(), units::size)
 }
 
 /// Milliseconds of a processor as people say it.
-#[must_use]
 pub fn cpu(ms: &u64) -> String {
     if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { units::duration(ms / 1000) }
 }

@@ -78,7 +78,6 @@ impl Choice {
     }
 
     /// As the end of an address.
-    #[must_use]
     pub fn query(&self) -> String {
         let Self { since, until, node, kind, text } = self;
         let node = node.map(|node| node.to_string()).unwrap_or_default();
@@ -87,7 +86,6 @@ impl Choice {
     }
 
     /// What is looked for in the text.
-    #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -164,7 +162,6 @@ pub fn fold_alarms(entries: &mut Vec<EntryView>) {
 }
 
 /// How an entry is drawn.
-#[must_use]
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
     match Kind::named(&entry.kind) {
         Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => ("warn", "warn"),
@@ -202,7 +199,6 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
 }
 
 /// A kind as people read it.
-#[must_use]
 pub fn words(entry: &EntryView) -> String {
     let known = match Kind::named(&entry.kind) {
         Some(Kind::AlarmRaised) => "Alarm",
@@ -242,13 +238,11 @@ pub fn words(entry: &EntryView) -> String {
 }
 
 /// What an entry says, with machines by their names.
-#[must_use]
 pub fn says(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
 /// An id as the end of an address on this page.
-#[must_use]
 pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }

@@ -34,7 +34,6 @@ pub enum Look {
 
 impl Look {
     /// Its class in the style sheet.
-    #[must_use]
     pub fn class(self) -> String {
         match self {
             Self::Up { colour } => colour.to_owned(),
@@ -63,14 +62,12 @@ pub struct Drawing {
 }
 
 /// The look of every machine that takes part, in order.
-#[must_use]
 pub fn looks(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Look> {
     let look = |id: NodeId| if live.contains(&id) { Look::Up { colour: show::colour(id.0) } } else { Look::Down };
     ring.nodes.iter().map(|share| (share.id, look(share.id))).collect()
 }
 
 /// Draws a layout; where a machine is chosen, the others are pale.
-#[must_use]
 pub fn draw(
     ring: &RingView,
     looks: &BTreeMap<NodeId, Look>,
@@ -127,7 +124,6 @@ fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
 }
 
 /// How a partition stands for the buckets for which it stands worst.
-#[must_use]
 pub fn worst(partition: &PartitionView) -> &'static str {
     let either = [partition.strict.as_deref(), partition.weak.as_deref()];
     ["lost", "below"].into_iter().find(|word| either.contains(&Some(*word))).unwrap_or("whole")

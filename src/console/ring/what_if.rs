@@ -56,7 +56,6 @@ impl WhatIf {
 }
 
 /// How many machines may be lost.
-#[must_use]
 pub fn machines(survives: &Survives) -> String {
     match survives.strict.or(survives.weak).and_then(|margins| margins.machines.left) {
         None => "none: some requests would be refused".to_owned(),

@@ -35,7 +35,6 @@ impl Audit {
 }
 
 /// How somebody came in, for people.
-#[must_use]
 pub fn via(via: &Via) -> &'static str {
     match via {
         Via::Local => "on the machine",
@@ -46,7 +45,6 @@ pub fn via(via: &Via) -> &'static str {
 }
 
 /// Where a chain is shown.
-#[must_use]
 pub fn path(chain: Chain) -> &'static str {
     match chain {
         Chain::All => "/settings/audit?chain=all",

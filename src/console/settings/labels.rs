@@ -257,13 +257,11 @@ const FIELDS: [(&str, &str, &str); 57] = [
 ];
 
 /// The label of a key and its hint. The hint of a key for the owner is the form of its value.
-#[must_use]
 pub fn field(key: &str) -> (&'static str, &'static str) {
     FIELDS.iter().find(|(known, ..)| *known == key).map_or(("", ""), |(_, label, hint)| (label, hint))
 }
 
 /// A message that begins with a key, with its label instead.
-#[must_use]
 pub fn in_text(message: &str) -> String {
     let labelled =
         message.split_once(": ").map(|(key, rest)| (field(key).0, rest)).filter(|(label, _)| !label.is_empty());

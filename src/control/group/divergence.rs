@@ -39,7 +39,6 @@ pub struct Histories {
 
 impl Group {
     /// The peers that were recently found to have another history.
-    #[must_use]
     pub fn divergences(&self) -> BTreeMap<NodeId, Divergence> {
         let generation = self.0.link.generation();
         let histories = self.0.histories.lock();

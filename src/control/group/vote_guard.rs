@@ -14,18 +14,15 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::durability::VoteGuard;
 
 impl Group {
-    #[must_use]
     pub fn has_other_voters(&self) -> bool {
         self.0.members().voters != Members::sole(self.0.me.0).voters
     }
 
     /// The number of the last durable group of its journal.
-    #[must_use]
     pub fn durable_group(&self) -> u64 {
         self.0.log.durable_group()
     }
 
-    #[must_use]
     pub fn vote_guard(&self) -> VoteGuard {
         self.0.vote_guard()
     }

@@ -51,7 +51,6 @@ pub struct LogCache {
 
 impl LogCache {
     /// An empty cache for the replay of a journal. `snapshot` is the last entry in the snapshot.
-    #[must_use]
     pub fn after(snapshot: Option<Id>) -> Self {
         Self { snapshot, ..Self::default() }
     }
@@ -119,7 +118,6 @@ impl LogCache {
         Ok(())
     }
 
-    #[must_use]
     pub fn bytes_after(&self, id: Option<Id>) -> usize {
         self.lines.range(id.map_or(0, |id| id.index + 1)..).map(|(_, place)| place.bytes).sum()
     }
@@ -146,19 +144,16 @@ impl LogCache {
         }
     }
 
-    #[must_use]
     pub fn last(&self) -> Option<Id> {
         self.lines.values().next_back().map(|place| place.entry.log_id.into()).or(self.purged)
     }
 
     /// The latest membership in the retained entries, if they have one.
-    #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.values().next_back()
     }
 
     /// The lineage of this log, given the state after the entries before `applied`.
-    #[must_use]
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
         let mut history = History::clone(&state.sections.history);
         for (index, place) in self.lines.range(applied..) {
@@ -172,7 +167,6 @@ impl LogCache {
     }
 
     /// The entries in a range, up to `bytes_max` but at least one.
-    #[must_use]
     pub fn entries(&self, range: impl RangeBounds<u64>, bytes_max: usize) -> Vec<Entry<Types>> {
         let mut bytes = 0;
         let mut entries = Vec::new();

@@ -38,7 +38,6 @@ pub struct Base {
 }
 
 impl Record {
-    #[must_use]
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, self)
     }

@@ -99,7 +99,6 @@ impl BlackBox {
 }
 
 /// The time of the newest line that this data directory holds of each other node.
-#[must_use]
 pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
     let kept = kept_in(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
     kept.into_iter().filter_map(|kept| Some((kept.of, kept.newest?))).collect()

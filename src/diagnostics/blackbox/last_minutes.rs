@@ -125,7 +125,6 @@ impl LookView {
     }
 
     /// Returns 0 for a missing figure.
-    #[must_use]
     pub fn get(&self, name: &str) -> f64 {
         self.figures.get(name).copied().unwrap_or_default()
     }

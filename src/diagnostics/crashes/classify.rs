@@ -52,7 +52,6 @@ pub struct Findings<'a> {
 
 impl Findings<'_> {
     /// The kind of end, and its reason.
-    #[must_use]
     pub fn judge(&self) -> (Kind, String) {
         let (kind, mut reason) = self.cause();
         if let Some(limit) = self.thread_limit.filter(|_| kind != Kind::Oom) {
@@ -120,7 +119,6 @@ impl Findings<'_> {
     }
 
     /// The panic that the process could not report itself.
-    #[must_use]
     pub fn last_words(&self) -> Option<&PanicRecord> {
         self.crash_context.panic.as_ref().filter(|said| said.number > self.crash_context.told)
     }
@@ -163,7 +161,6 @@ pub(super) fn plain(line: &str) -> String {
 }
 
 /// A report filled from the crash context. `None` if there is no entropy for its id.
-#[must_use]
 pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashContext) -> Option<Report> {
     let at_ms = WallTime::now().as_millis();
     let draw = u32::from_ne_bytes(rng::array().ok()?);
@@ -181,7 +178,6 @@ pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashCon
 }
 
 /// Drops the large parts, for a channel that carries little.
-#[must_use]
 pub fn brief(mut report: Report) -> Report {
     report.log.drain(..report.log.len().saturating_sub(BRIEF_LINES));
     for rows in

@@ -81,7 +81,6 @@ pub(crate) fn peers_noted(data: &Path) -> std::io::Result<std::fs::Metadata> {
 
 impl CrashReports {
     /// The peers that take this node's crash reports, with their addresses.
-    #[must_use]
     pub(crate) fn peer_list(&self) -> PeerList {
         let state = self.control.state();
         let noted = |node: NodeId| {

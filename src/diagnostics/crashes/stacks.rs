@@ -184,7 +184,6 @@ impl StackBuffer {
 }
 
 impl StackCopy {
-    #[must_use]
     pub fn new([pc, sp, fp, lr]: [u64; 4], start: u64, memory: Vec<u8>) -> Self {
         Self { registers: Registers { pc, sp, fp, lr }, start, memory }
     }
@@ -210,7 +209,6 @@ fn run_with_timeout<T: Send + 'static>(unwind: impl FnOnce() -> io::Result<T> + 
 
 impl Backtrace {
     /// Says in the report why it has no frames.
-    #[must_use]
     pub fn unavailable(error: io::Error) -> Self {
         Self { lines: vec![format!("no stack: {error}")], ..Self::default() }
     }
@@ -218,7 +216,6 @@ impl Backtrace {
 
 /// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
 /// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
-#[must_use]
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace { thread, lines, is_external }) = backtrace else { return report.finish() };
 

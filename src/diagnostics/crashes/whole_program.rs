@@ -17,7 +17,6 @@ use ringfort_store::identity;
 const LAST_LINE_BYTES: usize = 200;
 
 /// Stores a report for the next worker to deliver, and returns its reason.
-#[must_use]
 pub fn report(data: &Path, release: &str, status: ExitStatus, lived: Duration, output: Vec<String>) -> String {
     let log: Vec<String> = output.iter().map(|line| without_code(&classify::plain(line))).collect();
     let (kind, how) = status

@@ -45,7 +45,6 @@ pub struct Layer {
 }
 
 impl Layer {
-    #[must_use]
     pub fn new(logs: Logs) -> Self {
         Self { logs }
     }

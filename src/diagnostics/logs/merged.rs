@@ -349,7 +349,6 @@ pub struct Follower {
 
 impl Follower {
     /// Continues after `query.after`, or from now on without it.
-    #[must_use]
     pub fn new(query: LogQuery) -> Self {
         let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
         Self { query, seen: BTreeMap::new(), begin }

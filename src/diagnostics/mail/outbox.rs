@@ -232,7 +232,6 @@ impl Outbox {
     }
 
     /// The current problem with mail, even if it may be transient.
-    #[must_use]
     pub fn trouble(&self) -> Option<String> {
         self.trouble_older_than(Duration::ZERO, Duration::ZERO)
     }

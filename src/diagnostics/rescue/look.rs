@@ -132,7 +132,6 @@ pub struct Overview {
 
 impl DataLocation {
     /// The overview of a stopped node, from its files.
-    #[must_use]
     pub fn stopped(&self) -> Overview {
         self.overview(None)
     }

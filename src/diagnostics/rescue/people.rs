@@ -120,7 +120,6 @@ impl Rescue {
     }
 
     /// The owner of a session, or `None` if it has ended.
-    #[must_use]
     pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Option<Caller> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let now = time::mono();

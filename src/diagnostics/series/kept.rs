@@ -18,13 +18,11 @@ pub(super) struct StoredHistory {
 }
 
 /// Encodes samples for another node.
-#[must_use]
 pub fn seal(samples: &[Sample]) -> Vec<u8> {
     codec::seal(VERSION, CONTEXT, &samples)
 }
 
 /// Decodes samples of another node. Invalid bytes give no samples.
-#[must_use]
 pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
     codec::unseal(VERSION, CONTEXT, bytes).unwrap_or_default()
 }

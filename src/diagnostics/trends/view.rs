@@ -133,20 +133,17 @@ impl OutcomesView {
 
 impl LastingChange {
     /// The text, and what was changed when it began.
-    #[must_use]
     pub fn headline(&self) -> String {
         format!("{} {}", self.text, self.trigger).trim_end().to_owned()
     }
 }
 
 impl SeriesView {
-    #[must_use]
     pub fn mean_time(&self) -> String {
         self.mean_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))
     }
 
     /// Formats one of the series' means with its unit.
-    #[must_use]
     pub fn in_words(&self, mean: impl Borrow<f64>) -> String {
         let mean: f64 = *mean.borrow();
         let unit = if self.series.measure == Measure::Count { "/min" } else { "" };

@@ -16,7 +16,6 @@ use ringfort_transfer::import::text::TextReader;
 const JSON: &str = "application/json";
 
 /// Bytes that a request may send for this document.
-#[must_use]
 pub fn sent_bytes_max(name: &str) -> usize {
     if name == routes::NAME { routes::SENT_BYTES_MAX } else { BODY_BYTES_MAX }
 }

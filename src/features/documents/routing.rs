@@ -34,7 +34,6 @@ impl DocumentService {
     }
 
     /// The buckets that the rules of a table name and that do not exist.
-    #[must_use]
     pub fn missing_buckets(&self, table: &Table) -> std::collections::BTreeSet<String> {
         let view = self.control.view();
         table

@@ -100,7 +100,6 @@ impl DocumentView {
 
 impl DocumentService {
     /// All documents by name, including removed ones.
-    #[must_use]
     pub fn views(&self) -> Vec<DocumentView> {
         let documents = self.all();
         let now_ms = self.shown_now_ms(&documents);

@@ -228,7 +228,6 @@ impl Factory {
 }
 
 /// The fleet that a token claims to be of, unchecked.
-#[must_use]
 pub fn issuer(token: &str) -> Option<String> {
     jsonwebtoken::dangerous::insecure_decode_claims(token).ok().map(|claims: Claims| claims.iss)
 }

@@ -45,7 +45,6 @@ pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
     Some(all.collect::<Result<Vec<_>, _>>()?).filter(|keys| !keys.is_empty()).ok_or_else(none)
 }
 
-#[must_use]
 pub fn write_public(key: &PublicKey) -> String {
     let (head, key) = match key {
         PublicKey::Ed25519(key) => (ED25519_PUBLIC, key),

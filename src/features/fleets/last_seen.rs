@@ -351,7 +351,6 @@ impl LastSeen {
     }
 }
 
-#[must_use]
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
     let text = search.text.as_bytes();
     text.is_empty() || id.as_bytes().windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))

@@ -129,7 +129,6 @@ impl Document {
 }
 
 impl PatternView {
-    #[must_use]
     pub fn rights(&self) -> &'static str {
         match (self.read, self.write) {
             (true, true) => "read and write",
@@ -157,7 +156,6 @@ impl FleetView {
 }
 
 impl Fleets {
-    #[must_use]
     pub fn views(&self) -> Vec<FleetView> {
         let state = self.control.state();
         state.sections.fleets.iter().map(|(name, fleet)| FleetView::of(&state, name, fleet)).collect()

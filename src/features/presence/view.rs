@@ -45,7 +45,6 @@ pub struct Present {
 
 impl Present {
     /// The value on one line.
-    #[must_use]
     pub fn shown(&self) -> String {
         self.value.as_ref().map(Value::to_string).or_else(|| self.text.clone()).unwrap_or_default()
     }
@@ -74,7 +73,6 @@ fn range(prefix: &str, after: &str) -> Range {
 
 impl Presence {
     /// The buckets that have presence.
-    #[must_use]
     pub fn bucket_names(&self) -> Vec<String> {
         let state = self.control.state();
         let used =

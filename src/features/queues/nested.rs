@@ -45,7 +45,6 @@ pub struct JobRun {
 }
 
 impl JobRun {
-    #[must_use]
     pub fn new(job: RunningJob, saved: Progress) -> Self {
         Self {
             job,

@@ -109,7 +109,6 @@ pub struct QueueList {
 }
 
 /// The content type for a job that a person has typed or piped in.
-#[must_use]
 pub fn guess_content_type(body: &[u8]) -> &'static str {
     match (embed::Json::of(body), str::from_utf8(body)) {
         (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
@@ -186,7 +185,6 @@ impl JobView {
     }
 
     /// The job's payload, or `None` if it is missing or is invalid base64.
-    #[must_use]
     pub fn body(&self) -> Option<Vec<u8>> {
         let text = self.text.as_deref().or(self.value.as_deref().map(RawValue::get));
         text.map(Vec::from).or_else(|| codec::from_base64(self.value_b64.as_ref()?))

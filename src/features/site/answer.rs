@@ -41,7 +41,6 @@ impl SiteService {
     }
 
     /// Whether this is the secret of the link or of an open invite.
-    #[must_use]
     pub fn admits(&self, secret: &str) -> bool {
         self.admitted(secret).is_some()
     }

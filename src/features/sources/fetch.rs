@@ -140,7 +140,6 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
     Err(Failure::new(Trouble::Denied, format!("the server redirects more than {REDIRECTS_MAX} times")))
 }
 
-#[must_use]
 pub fn charset(content_type: &str) -> Option<Encoding> {
     let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
     let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;

@@ -78,7 +78,6 @@ impl SourceRunView {
     }
 
     /// Remarks to show beside the counts.
-    #[must_use]
     pub fn remarks(&self) -> String {
         let parts = [
             self.same_file.then_some("the file is unchanged"),
@@ -89,7 +88,6 @@ impl SourceRunView {
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
-    #[must_use]
     pub fn took(&self) -> String {
         format!("{:.1} s", self.took_ms as f64 / 1000.0)
     }
@@ -97,7 +95,6 @@ impl SourceRunView {
 
 impl Sources {
     /// All sources by name, each with its last `runs` runs.
-    #[must_use]
     pub fn views(&self, runs: usize, may_define: bool) -> Vec<SourceView> {
         let state = self.control.state();
         state.sources().map(|source| self.view_of(&state, source, runs, may_define)).collect()

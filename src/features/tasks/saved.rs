@@ -18,7 +18,6 @@ pub struct SavedTask {
 }
 
 impl SavedTask {
-    #[must_use]
     pub fn of(task: &Task, paused_by_app: bool) -> Self {
         let mut definition = task.definition.document();
         definition.call = definition.call.as_deref().map(redact::secret_parameters);

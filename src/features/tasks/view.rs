@@ -120,14 +120,12 @@ impl RunView {
     }
 
     /// The outcome as text, such as `missed, 23 ticks`.
-    #[must_use]
     pub fn result(&self) -> String {
         let outcome = self.outcome.as_deref().unwrap_or("running");
         if self.ticks > 1 { format!("{outcome}, {} ticks", self.ticks) } else { outcome.to_owned() }
     }
 
     /// How long the last try took, as text.
-    #[must_use]
     pub fn took(&self) -> Option<String> {
         self.took_ms.map(|ms| match ms {
             0..1000 => format!("{ms} ms"),
@@ -138,7 +136,6 @@ impl RunView {
     }
 
     /// The note, after what else is special about the run.
-    #[must_use]
     pub fn remarks(&self) -> String {
         let by_hand = self.by_hand.then(|| "started by hand".to_owned());
         let taken_over = self.taken_over_from.as_ref().map(|from| format!("taken over from {from}"));
@@ -174,7 +171,6 @@ impl TaskView {
     }
 
     /// The node or program that runs it, or last did.
-    #[must_use]
     pub fn by(&self) -> Option<&str> {
         self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
     }
@@ -182,7 +178,6 @@ impl TaskView {
 
 impl TaskService {
     /// All tasks by name. Only operators see the query of a `call`.
-    #[must_use]
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
         let cluster = self.shared.tasks();
         let local = self.local.tasks();

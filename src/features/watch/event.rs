@@ -91,7 +91,6 @@ impl Change {
     }
 
     /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8, else `value_b64`.
-    #[must_use]
     pub fn json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
         let mut json = ChangeEvent {

@@ -24,7 +24,6 @@ pub struct EventId {
 }
 
 impl EventId {
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (watch, number) = text.split_once('-')?;
         Some(Self { watch: u64::from_str_radix(watch, 16).ok()?, number: number.parse().ok()? })
@@ -102,7 +101,6 @@ impl Subscription {
     }
 
     /// The id of the last event.
-    #[must_use]
     pub fn id(&self) -> EventId {
         // An id must not resume a stream of another prefix, whose earlier keys the client has not read.
         let watch = self.joined.as_ref().map_or(0, |(watched, _)| xxh3_64_with_seed(&self.prefix, watched.id));

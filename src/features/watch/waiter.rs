@@ -36,7 +36,6 @@ impl Watches {
 
 impl Waiter {
     /// Whether the watch is over, so that [`Self::changed`] no longer waits.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.read.has_changed().is_err()
     }

@@ -15,7 +15,6 @@ pub struct FileBody;
 
 /// Checks the credential before each piece. The body then fails instead of ending, so no client takes it for complete.
 /// Event streams check for themselves, because they tell the client why they end.
-#[must_use]
 pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
         && response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream");

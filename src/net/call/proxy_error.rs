@@ -24,7 +24,6 @@ const NOT_SENT_CODES: [&str; 15] = [
 ];
 
 /// The error that a proxy reports in these response headers, if any.
-#[must_use]
 pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
     let lines = |name| headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default());
     let mut parameters = lines("proxy-status").flat_map(|line| line.split(';').skip(1));

@@ -117,7 +117,6 @@ impl Counters {
         }
     }
 
-    #[must_use]
     pub fn get(&self, count: Count) -> u64 {
         self.0.get(count as usize).map_or(0, |counter| counter.load(Ordering::Relaxed))
     }

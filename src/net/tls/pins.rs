@@ -34,7 +34,6 @@ impl Proof {
         Self(of_nodes.map_while(|der| certificate::of_node(der)).map(Certificate).collect())
     }
 
-    #[must_use]
     pub fn holds_in(&self, state: &State) -> bool {
         self.0.split_first().is_some_and(|(Certificate(own), vouchers)| state.is_key_of(own.node, &own.key, vouchers))
     }

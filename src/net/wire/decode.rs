@@ -68,7 +68,6 @@ impl Decoder {
     }
 
     /// Bytes allocated for the incomplete message.
-    #[must_use]
     pub fn held(&self) -> usize {
         self.begun.capacity() + self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }

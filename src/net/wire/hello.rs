@@ -121,7 +121,6 @@ impl Purpose {
 }
 
 impl Hello {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Versions { lowest, highest, features, required } = self.versions;
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
@@ -170,7 +169,6 @@ impl Reason {
 }
 
 impl Refusal {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Versions { lowest, highest, features, required: _ } = self.versions;
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();

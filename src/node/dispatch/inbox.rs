@@ -34,7 +34,6 @@ pub struct Post {
 
 impl Post {
     /// Also returns the receiver of gossip messages.
-    #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
         let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
         (Self { group: OnceLock::new(), node: OnceLock::new(), gossip }, heard)

@@ -41,7 +41,6 @@ const FAULTS_STEPS: usize = 4;
 
 /// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each node's offset from this
 /// node, including 0 for itself. With two nodes either clock may be wrong, and each node reports its peer.
-#[must_use]
 pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     let mut sorted: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
     sorted.sort_unstable();
@@ -59,7 +58,6 @@ pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
 /// Bucket i of the sync histogram counts durations below 2^i ms that fit no earlier bucket.
 pub const SYNC_BUCKETS: usize = 16;
 
-#[must_use]
 pub fn sync_bucket(took_ms: u64) -> usize {
     let bits = usize::try_from(u64::BITS - took_ms.leading_zeros()).unwrap_or(SYNC_BUCKETS);
     bits.min(SYNC_BUCKETS - 1)
@@ -81,7 +79,6 @@ impl Syncs {
     }
 
     /// The 99th percentile of the last minute, if it is too slow.
-    #[must_use]
     pub fn too_slow_ms(&self) -> Option<u64> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
@@ -95,7 +92,6 @@ impl Syncs {
 }
 
 /// The 99th percentile, rounded up to the end of its bucket; `None` without syncs.
-#[must_use]
 pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
     let rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
     let mut below = 0;
@@ -136,7 +132,6 @@ impl Lateness {
     }
 
     /// The delay as a percentage of the window, and the longest single delay in milliseconds.
-    #[must_use]
     pub fn late(&self) -> (u64, u64) {
         let all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
         let late_ms: u64 = self.samples.iter().map(|sample| sample.counts_ms).sum();

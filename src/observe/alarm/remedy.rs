@@ -132,7 +132,6 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
 }
 
 impl Remedy {
-    #[must_use]
     pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, kind, advice) = page_and_advice(code);
         let subject = kind.and_then(|kind| facts.first_resource_name(kind));
@@ -150,7 +149,6 @@ impl Remedy {
     }
 
     /// Replaces the sentences that name a command by the advice.
-    #[must_use]
     pub fn to_do(&self, text: &str) -> String {
         let mut advice = Some(self.advice);
         let kept = sentences(text).filter_map(|it| if names_a_command(it) { advice.take() } else { Some(it) });
@@ -159,7 +157,6 @@ impl Remedy {
 }
 
 /// A cause without the clauses that name a command.
-#[must_use]
 pub fn cause_without_commands(text: &str) -> String {
     let strip_commands = |sentence: &str| {
         if !names_a_command(sentence) {

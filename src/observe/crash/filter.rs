@@ -27,13 +27,11 @@ impl Filter {
     }
 
     /// Whether every report matches.
-    #[must_use]
     pub fn takes_all(&self) -> bool {
         self.text.is_none() && self.regex.is_none()
     }
 
     /// Searches the kind, reason, backtrace, log and the other texts.
-    #[must_use]
     pub fn fits(&self, report: &Report) -> bool {
         self.says(report, &|said| self.text.as_ref().is_none_or(|text| text.is_in(said)))
             && self.says(report, &|said| self.regex.as_ref().is_none_or(|regex| regex.is_match(said)))

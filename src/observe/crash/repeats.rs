@@ -19,19 +19,16 @@ impl RepeatCounter {
         self.0.count.fetch_add(1, Ordering::Release);
     }
 
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.0.count.load(Ordering::Acquire)
     }
 
     /// The wall time of the last repeat.
-    #[must_use]
     pub fn last_ms(&self) -> u64 {
         self.0.last_ms.load(Ordering::Relaxed)
     }
 
     /// Whether no other clone is left, so that the count cannot grow.
-    #[must_use]
     pub fn is_final(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }

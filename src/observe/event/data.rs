@@ -11,7 +11,6 @@ use ringfort_proto::sources::state::Run;
 /// A source that runs every minute would fill the timeline, so its ordinary changes are reported once in this interval.
 const SOURCE_TOLD_EVERY_MS: u64 = 3_600_000;
 
-#[must_use]
 pub fn between(before: &State, after: &State) -> Vec<Event> {
     let sealed = before.sections.documents.sealed_ms.saturating_add(1)..=after.sections.documents.sealed_ms;
     let mut changes = Vec::new();

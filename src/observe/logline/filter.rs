@@ -51,33 +51,28 @@ impl Filter {
     }
 
     /// The number of the least important level that matches.
-    #[must_use]
     pub fn level_max(&self) -> u8 {
         self.search.level.map_or(u8::MAX, Level::number)
     }
 
     /// The target bits that every matching line has.
-    #[must_use]
     pub fn marks(&self) -> u128 {
         self.search.target.as_deref().map_or(0, path_mark)
     }
 
     /// The first stamp that can match.
-    #[must_use]
     pub fn since(&self) -> u64 {
         let since = self.search.since_ms.map_or(0, |ms| Stamp::of_ms(ms).0);
         since.max(self.after.map_or(0, |after| after.stamp.0))
     }
 
     /// The last stamp that can match.
-    #[must_use]
     pub fn until(&self) -> u64 {
         let until = self.search.until_ms.map_or(u64::MAX, |ms| Stamp::end_of_ms(ms).0);
         until.min(self.before.map_or(u64::MAX, |before| before.stamp.0))
     }
 
     /// Whether a block of encoded lines may contain a match.
-    #[must_use]
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
         let span = Span { start: 0, end: bytes.len() };
         self.written.as_ref().is_none_or(|written| written.find(bytes, span).is_some())
@@ -85,7 +80,6 @@ impl Filter {
     }
 
     /// Whether an encoded line matches.
-    #[must_use]
     pub fn fits(&self, line: &[u8]) -> bool {
         let Some(head) = head(line).filter(|head| self.fits_key(head.key)) else { return false };
         if head.level.number() > self.level_max() || !self.may_be_in(line) {
@@ -103,7 +97,6 @@ impl Filter {
             && self.before.is_none_or(|before| key < before)
     }
 
-    #[must_use]
     pub fn fits_record(&self, record: &Record) -> bool {
         let under = |path: &String| {
             let rest = record.target.strip_prefix(path.as_str());

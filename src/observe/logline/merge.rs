@@ -22,7 +22,6 @@ pub struct Merged {
     pub next: Option<Key>,
 }
 
-#[must_use]
 pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged {
     let stops = parts.iter().filter_map(|part| part.reached);
     let horizon = match direction {

@@ -21,14 +21,12 @@ pub fn cut(text: &mut String, bytes_max: usize) {
 }
 
 /// Whether a character is shown unescaped.
-#[must_use]
 pub fn is_harmless(c: char) -> bool {
     let reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
     !c.is_control() && !reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
 /// Shows invalid UTF-8 as `\xff`.
-#[must_use]
 pub fn from_bytes(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -42,7 +40,6 @@ pub fn from_bytes(bytes: &[u8]) -> String {
 }
 
 /// Escapes the characters that control a terminal or reorder a line. Keeps line feeds and tabs.
-#[must_use]
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
@@ -52,7 +49,6 @@ pub fn plain(text: &str) -> String {
 }
 
 /// Escapes all texts of a record, and removes a request that an older release quoted in it.
-#[must_use]
 pub fn plain_record(mut record: Record) -> Record {
     migrate::quotes::remove(&mut record.message);
     let fields = record.fields.iter().map(|(name, value)| (plain(name), plain(value))).collect();
@@ -66,7 +62,6 @@ pub fn plain_record(mut record: Record) -> Record {
 }
 
 /// Escapes line feeds and tabs too.
-#[must_use]
 pub fn one_line(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     push(&mut shown, text, false);
@@ -74,7 +69,6 @@ pub fn one_line(text: &str) -> String {
 }
 
 /// Keeps line breaks, but indents the later lines by four spaces so that none looks like another record.
-#[must_use]
 pub fn lines(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     push(&mut shown, text, true);
@@ -93,7 +87,6 @@ fn push(shown: &mut String, text: &str, keep_lines: bool) {
 }
 
 /// A record without its time and node: `target: message name=value`, and its spans.
-#[must_use]
 pub fn body(record: &Record) -> String {
     let mut shown = one_line(&record.target);
     shown.push_str(": ");
@@ -109,7 +102,6 @@ pub fn body(record: &Record) -> String {
 }
 
 /// A record as a line for a terminal.
-#[must_use]
 pub fn line(record: &Record, name_of_node: &str) -> String {
     let at = time::rfc3339(record.stamp.ms());
     let level = record.level.name().to_uppercase();

@@ -32,7 +32,6 @@ pub struct Cause {
 }
 
 /// The causes, with failures first.
-#[must_use]
 pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     let explains = |cause: &Trend, effect: &Trend| explains(traffic, dependencies, cause, effect);
     let mut symptoms = symptoms(traffic, &explains);
@@ -194,7 +193,6 @@ impl Cause {
     }
 
     /// Whether something fails or is slow. Otherwise only rates have changed, which may be intended.
-    #[must_use]
     pub fn is_fault(&self) -> bool {
         self.symptoms().any(Trend::is_fault)
     }
@@ -204,7 +202,6 @@ impl Cause {
     }
 
     /// The resources whose change could have caused this.
-    #[must_use]
     pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
@@ -282,7 +279,6 @@ impl Cause {
 }
 
 impl Trend {
-    #[must_use]
     pub fn is_fault(&self) -> bool {
         [FAILS, SLOWED].contains(&self.change)
     }
@@ -292,14 +288,12 @@ impl Trend {
         self.is_fault() || matches!(self.series.meaning(), Meaning::Failed | Meaning::Missed)
     }
 
-    #[must_use]
     pub fn is_about_access(&self) -> bool {
         ["unauthorized", "forbidden", "device_blocked", "too_many_requests"].contains(&self.series.result.as_str())
             && !self.series.is_nested()
     }
 
     /// Whether the periods in which the two may have begun are close together.
-    #[must_use]
     pub fn began_with(&self, other: &Self) -> bool {
         let earliest_s = |it: &Self| it.age_s + it.uncertainty_s.max(TOGETHER_S);
         self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)

@@ -75,14 +75,12 @@ impl Dependencies {
         self.fills.iter().filter(move |(_, it)| it == bucket).map(|(export, _)| export)
     }
 
-    #[must_use]
     pub fn contains(&self, component: &Resource) -> bool {
         self.uses.iter().any(|(user, used)| user == component || used == component)
     }
 
     /// A component, and all that it uses during a call. The search ends at a queue, because a put does not wait for the
     /// worker.
-    #[must_use]
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
         let mut found = BTreeSet::new();
         let mut pending = vec![component];

@@ -55,7 +55,6 @@ struct Run {
     uncertainty_s: u64,
 }
 
-#[must_use]
 pub fn find(traffic: &Traffic) -> Faults {
     let counters = Vec::from_iter(traffic.series().filter(|series| series.measure == Measure::Count));
     let mut faults = Faults::default();

@@ -152,13 +152,11 @@ impl History {
     }
 
     /// The series that belong to part `number` of the [`PARTS`].
-    #[must_use]
     pub fn part(&self, number: u8) -> Self {
         let series = self.series.iter().filter(|(series, ..)| series.part() == number).cloned().collect();
         Self { step: self.step, ran: self.ran.clone(), series }
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, self)
     }
@@ -173,7 +171,6 @@ impl History {
 
 impl Series {
     /// Which of the [`PARTS`] of a history holds this series.
-    #[must_use]
     pub fn part(&self) -> u8 {
         let texts = [&self.activity, &self.object, &self.token, &self.result, &self.detail];
         checksum::sha256(&texts.map(String::as_bytes))[0] % PARTS
@@ -197,7 +194,6 @@ impl Means {
 
 impl Merged {
     /// Merges whole histories or their parts. This machine's history must come first.
-    #[must_use]
     pub fn of(histories: &[History]) -> Self {
         let mut merged = Self { step: histories.first().map_or(0, |own| own.step), ..Self::default() };
         for History { ran, series, .. } in histories {
@@ -250,7 +246,6 @@ impl Merged {
     }
 
     /// The curve of a series in display units: counts are per minute.
-    #[must_use]
     pub fn curve_of(&self, series: &Series) -> Vec<Point> {
         let curve = self.curve(self.series.get(series).unwrap_or(&Means::default()));
         curve.into_iter().map(|point| Point { value: series.measure.in_display_unit(point.value), ..point }).collect()
@@ -262,7 +257,6 @@ impl Merged {
 
     /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the summed durations,
     /// in milliseconds.
-    #[must_use]
     pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
         // After an update from a release that recorded no durations, the counts reach further back than the durations.
         let span_s = span_s.min(times.known_s());
@@ -274,7 +268,6 @@ impl Merged {
     }
 
     /// How long ago the history begins.
-    #[must_use]
     pub fn known_s(&self) -> u64 {
         self.curve(&self.ran).last().map_or(0, Point::began_s)
     }
@@ -289,7 +282,6 @@ impl Measure {
 
 impl Point {
     /// How many seconds ago the point's period began.
-    #[must_use]
     pub fn began_s(&self) -> u64 {
         self.age_s + self.span_s
     }

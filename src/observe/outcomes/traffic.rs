@@ -79,29 +79,24 @@ fn sum(merged: &Merged, select: &dyn Fn(&Series) -> bool) -> Means {
 }
 
 impl Period {
-    #[must_use]
     pub fn began_s(&self) -> u64 {
         self.age_s + self.span_s
     }
 
-    #[must_use]
     pub fn calls_per_s(&self) -> f64 {
         self.calls / self.span_s.max(1) as f64
     }
 
-    #[must_use]
     pub fn failures_per_s(&self) -> f64 {
         self.failures / self.span_s.max(1) as f64
     }
 
     /// From 0 to 1; 0 without calls.
-    #[must_use]
     pub fn failed_share(&self) -> f64 {
         if self.calls > 0.0 { self.failures / self.calls } else { 0.0 }
     }
 
     /// [`Self::failed_share`] as text. It is 0 % or 100 % only if that is exact.
-    #[must_use]
     pub fn failed_percent(&self) -> String {
         match 100.0 * self.failed_share() {
             percent if percent > 0.0 && percent < 1.0 => "under 1 %".to_owned(),
@@ -110,7 +105,6 @@ impl Period {
         }
     }
 
-    #[must_use]
     pub fn mean_ms(&self) -> Option<f64> {
         (self.timed_calls > 0.0).then(|| self.time_ms / self.timed_calls)
     }
@@ -131,7 +125,6 @@ impl<'p> Sum<&'p Self> for Period {
 }
 
 /// Formats a mean duration.
-#[must_use]
 pub fn duration_text(ms: f64) -> String {
     match ms {
         ..10.0 => format!("{ms:.1} ms"),

@@ -31,7 +31,6 @@ pub struct Trend {
 }
 
 /// The lasting changes of rates and levels, the most informative first.
-#[must_use]
 pub fn find(merged: &Merged) -> Vec<Trend> {
     let mut trends: Vec<Trend> =
         merged.series.iter().filter_map(|(it, means)| series_trend(merged, it, means)).collect();

@@ -31,7 +31,6 @@ pub struct Effects {
 }
 
 impl Effects {
-    #[must_use]
     pub fn of(action: Action) -> Self {
         let plain = |impact| Self { impact, is_destructive: false, events: &[] };
         let destructive = |impact| Self { is_destructive: true, ..plain(impact) };
@@ -80,7 +79,6 @@ impl Effects {
     }
 
     /// Whether the action changes something that existed before.
-    #[must_use]
     pub fn alters(self) -> bool {
         matches!(self.impact, Impact::Immediate | Impact::Delayed)
     }
@@ -88,7 +86,6 @@ impl Effects {
 
 /// Finds a resource that `change` has altered and that the problem is about. `code` is the problem's alarm, if it
 /// has one.
-#[must_use]
 pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<Resource> {
     let action = change.action?;
     // A blocked device raises no alarm.

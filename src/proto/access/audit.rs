@@ -95,7 +95,6 @@ impl Entry {
     }
 
     /// The hash that this entry must have after one with the hash `previous`.
-    #[must_use]
     pub fn expected_hash(&self, previous: &[u8; 32]) -> [u8; 32] {
         let from = self.by.from.map(|from| from.to_string()).unwrap_or_default();
         let len = |text: &str| (text.len() as u64).to_le_bytes();
@@ -126,7 +125,6 @@ pub enum Chain {
 }
 
 impl Chain {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::All => "all",
@@ -135,7 +133,6 @@ impl Chain {
         }
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         [Self::All, Self::Access, Self::Sessions].into_iter().find(|chain| chain.name() == name)
     }
@@ -183,7 +180,6 @@ impl From<Log> for StoredLog {
 }
 
 impl Log {
-    #[must_use]
     pub fn anchor(&self) -> Anchor {
         self.anchor
     }
@@ -193,7 +189,6 @@ impl Log {
     }
 
     /// The last entry, or the anchor if there is none.
-    #[must_use]
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
         last.map_or(self.anchor, |entry| Anchor { seq: entry.seq, hash: entry.hash })
@@ -215,7 +210,6 @@ impl Log {
     }
 
     /// The entries' records by sequence number. The control state stores them in a section of its own.
-    #[must_use]
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries().filter(|entry| !entry.is_derived).map(|entry| (entry.seq, &entry.record)).collect()
     }
@@ -282,7 +276,6 @@ pub struct AuditEntryView {
 }
 
 impl AuditEntryView {
-    #[must_use]
     pub fn new(previous: &[u8; 32], entry: &Entry) -> Self {
         let Entry { seq, by, what, outcome, hash, .. } = entry.clone();
         Self {
@@ -300,7 +293,6 @@ impl AuditEntryView {
     }
 
     /// Whether this entry's hash is correct and it directly follows the entry with this number and hash.
-    #[must_use]
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(previous) = codec::from_hex::<32>(&self.prev) else { return false };
         let by = Attribution { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };

@@ -12,13 +12,11 @@ use ringfort_base::id::{ClusterId, NodeId};
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.
-#[must_use]
 pub fn peer_name(cluster: ClusterId, node: NodeId) -> String {
     format!("n{node}.{cluster}{PEER_SUFFIX}")
 }
 
 /// The node that a certificate names; `None` unless it names exactly one node and nothing else.
-#[must_use]
 pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
     let [name] = facts.names.as_slice() else { return None };
     let (node, cluster) = name.strip_prefix('n')?.strip_suffix(PEER_SUFFIX)?.split_once('.')?;
@@ -40,7 +38,6 @@ pub struct Facts {
 }
 
 /// Reads a certificate in DER; `None` if it is not one.
-#[must_use]
 pub fn read(der: &[u8]) -> Option<Facts> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let issuer = certificate.issuer().iter_common_name().next().map(|name| printable(name.as_slice()));
@@ -69,7 +66,6 @@ pub struct OfNode {
     pub signature: Vec<u8>,
 }
 
-#[must_use]
 pub fn of_node(der: &[u8]) -> Option<OfNode> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(OfNode {

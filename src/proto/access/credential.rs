@@ -17,7 +17,6 @@ pub enum Credential {
 
 impl Credential {
     /// The scopes that it has now; `None` if it was removed or has expired.
-    #[must_use]
     pub fn scopes<'s>(&self, state: &'s State, now_ms: u64) -> Option<&'s [Scope]> {
         match self {
             Self::Token(id) => {
@@ -33,7 +32,6 @@ impl Credential {
     }
 
     /// Whether it still allows everything that it allowed when the request began.
-    #[must_use]
     pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
         self.scopes(state, now_ms).is_some_and(|now| match self {
             Self::Token(_) | Self::Device(_) => true,

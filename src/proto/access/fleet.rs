@@ -94,7 +94,6 @@ pub fn check_site_name(name: &str) -> Result<(), String> {
 
 impl PublicKey {
     /// Identifies a key in lists and in the audit log.
-    #[must_use]
     pub fn fingerprint(&self) -> String {
         let (Self::Ed25519(bytes) | Self::P256(bytes)) = self;
         codec::hex(&checksum::sha256(&[bytes])).chars().take(12).collect()
@@ -102,7 +101,6 @@ impl PublicKey {
 }
 
 impl Target<'_> {
-    #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match self {
             Self::Key(bytes) | Self::Prefix(bytes) => bytes,
@@ -136,19 +134,16 @@ impl Pattern {
     }
 
     /// The area that it grants to this id.
-    #[must_use]
     pub fn area(&self, id: &str) -> Area {
         let own = self.tail.as_ref().map(|tail| format!("{id}{tail}")).unwrap_or_default();
         Area { bucket: self.head.bucket.clone(), prefix: format!("{}{own}", self.head.prefix) }
     }
 
-    #[must_use]
     pub fn has_id(&self) -> bool {
         self.tail.is_some()
     }
 
     /// Whether it is one key, and no prefix.
-    #[must_use]
     pub fn is_one_key(&self) -> bool {
         self.tail.as_ref().is_some_and(String::is_empty)
     }
@@ -164,7 +159,6 @@ impl Pattern {
     }
 
     /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in `data/{id}/` and `data/site/{id}/`.
-    #[must_use]
     pub fn could_enter(&self, other: &Self) -> bool {
         self.has_id() && self.head != other.head && self.head.covers(&other.head.bucket, other.head.prefix.as_bytes())
     }
@@ -178,7 +172,6 @@ impl fmt::Display for Pattern {
 
 impl Definition {
     /// Whether this definition can refuse a request that `old` accepts.
-    #[must_use]
     pub fn restricts(&self, old: &Self) -> bool {
         let drops = |old: &[Pattern], new: &[Pattern]| old.iter().any(|it| !new.contains(it));
         self.rate < old.rate
@@ -191,7 +184,6 @@ impl Definition {
         self.read.iter().chain(&self.write)
     }
 
-    #[must_use]
     pub fn scopes(&self) -> &'static [Scope] {
         match (self.read.is_empty(), self.write.is_empty()) {
             (false, false) => &[Scope::DeviceRead, Scope::DeviceWrite],
@@ -219,14 +211,12 @@ impl Definition {
 
 impl Device {
     /// Checks the write patterns if `need` is a write, and the read patterns otherwise.
-    #[must_use]
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         let patterns = if need == Need::WriteValues { &self.definition.write } else { &self.definition.read };
         patterns.iter().any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
     /// Whether the definition `now` still has the device's key and all its patterns.
-    #[must_use]
     pub fn is_kept_by(&self, now: &Arc<Definition>) -> bool {
         let before = &self.definition;
         let has_all = |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it));
@@ -237,7 +227,6 @@ impl Device {
     }
 
     /// What it may read and write, for a refusal.
-    #[must_use]
     pub fn in_words(&self) -> String {
         let list = |patterns: &[Pattern]| match patterns {
             [] => "nothing".to_owned(),
@@ -315,7 +304,6 @@ impl Volume {
     }
 
     /// The bytes that still count.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         u64::try_from(self.level / HOUR_MS).unwrap_or(u64::MAX)
     }

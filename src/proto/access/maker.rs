@@ -24,14 +24,12 @@ pub struct IssuingAdmin {
 
 impl IssuingAdmin {
     /// The admin who has this name now, if there is one.
-    #[must_use]
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
         let stamp = admin_stamp(state, via, name, now_ms)?;
         Some(Self { name: name.to_owned(), via, stamp })
     }
 
     /// The maker of an invite; `None` if the audit log no longer has its entry.
-    #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
         let wanted = invite_reference(invite);
         let (entry, stamp) = state.access_audit.entries().rev().find_map(|entry| match &entry.record.detail {
@@ -42,7 +40,6 @@ impl IssuingAdmin {
     }
 
     /// The audit record for a new invite, which [`IssuingAdmin::of_invite`] reads.
-    #[must_use]
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
         let stamp = self.stamp.clone();
         AuditRecord::from(AuditAction::InviteNode)
@@ -50,7 +47,6 @@ impl IssuingAdmin {
     }
 
     /// Whether an invite or link that this admin has created is still valid.
-    #[must_use]
     pub fn still_authorizes(&self, state: &State, now_ms: u64) -> bool {
         admin_stamp(state, self.via, &self.name, now_ms).is_some_and(|stamp| stamp == self.stamp)
     }
@@ -58,7 +54,6 @@ impl IssuingAdmin {
 
 /// Whether an unused invite is revoked because its maker has lost access. An invite whose maker is unknown counts as
 /// revoked.
-#[must_use]
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
         && !IssuingAdmin::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, now_ms))
@@ -66,7 +61,6 @@ pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
 
 /// Whether the maker of the open invite for a second site can no longer reach the data that it shares. An invite whose
 /// maker is unknown counts as revoked.
-#[must_use]
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let is_invite = |record: &AuditRecord| record.action == AuditAction::Grant && record.resources == [Resource::SITE];
     let Some(entry) = state.access_audit.entries().rev().find(|entry| is_invite(&entry.record)) else { return true };

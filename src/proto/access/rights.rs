@@ -60,14 +60,12 @@ impl Area {
         Ok(Self { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
     }
 
-    #[must_use]
     pub fn subject(&self) -> Subject<'_> {
         let document = self.bucket.strip_prefix(DOCUMENT).map(Subject::Document);
         document.or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink)).unwrap_or(Subject::Bucket(&self.bucket))
     }
 
     /// Whether the area contains every key of `bucket` that begins with `start`. For a single key, pass the key.
-    #[must_use]
     pub fn covers(&self, bucket: &str, start: &[u8]) -> bool {
         self.bucket == bucket && start.starts_with(self.prefix.as_bytes())
     }
@@ -96,7 +94,6 @@ impl Rights {
     }
 
     /// Whether it has only the `device:` scopes.
-    #[must_use]
     pub fn is_for_devices(&self) -> bool {
         self.scopes.iter().all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
     }
@@ -127,7 +124,6 @@ impl Rights {
     }
 }
 
-#[must_use]
 pub fn in_words(areas: &[Area]) -> String {
     areas.iter().map(|area| format!("`{area}`")).collect::<Vec<_>>().join(", ")
 }

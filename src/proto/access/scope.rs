@@ -54,7 +54,6 @@ impl Scope {
     ];
 
     /// The name users type.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::DeviceRead => "device:read",
@@ -71,7 +70,6 @@ impl Scope {
     }
 
     /// Only a scope about data may be limited to areas.
-    #[must_use]
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
@@ -80,12 +78,10 @@ impl Scope {
     }
 
     /// Whether it opens only the app's pages. No token may have it, because the app would not know who calls.
-    #[must_use]
     pub fn is_for_pages(self) -> bool {
         matches!(self, Self::App | Self::AppRead)
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|scope| scope.name() == name)
     }
@@ -124,7 +120,6 @@ pub enum Need {
 
 impl Need {
     /// The scopes of which any one is enough; empty if no scope is.
-    #[must_use]
     pub fn scopes(self) -> &'static [Scope] {
         use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Routes, Support};
         match self {
@@ -143,25 +138,21 @@ impl Need {
         }
     }
 
-    #[must_use]
     pub fn met_by(self, scopes: &[Scope]) -> bool {
         self == Self::Nothing || self.scopes().iter().any(|scope| scopes.contains(scope))
     }
 }
 
 /// The scopes of which a user needs one for a request to the app's pages.
-#[must_use]
 pub fn for_pages(is_read: bool) -> &'static [Scope] {
     if is_read { &[Scope::AppRead, Scope::App, Scope::Admin] } else { &[Scope::App, Scope::Admin] }
 }
 
-#[must_use]
 pub fn in_words(scopes: &[Scope]) -> String {
     scopes.iter().map(|scope| scope.name()).collect::<Vec<_>>().join(", ")
 }
 
 /// Joins the names as alternatives: `a, b or c`.
-#[must_use]
 pub fn one_of(scopes: &[Scope]) -> String {
     match scopes.split_last() {
         Some((last, [])) => last.name().to_owned(),

@@ -39,7 +39,6 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
 const PROVIDER_SETTINGS: [&str; 4] = ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
 
 /// Whether a change of the settings may take rights from people who have signed in through the provider.
-#[must_use]
 pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
     let grants = |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
     let keeps_grants = match (grants(old), grants(new)) {
@@ -51,7 +50,6 @@ pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
 
 /// The settings from which a user of the provider has its scopes. Its stored scopes are as old as its last sign-in, so
 /// a link or an invite that relies on them is bound to this. Empty for other users.
-#[must_use]
 pub fn basis_of_rights(state: &State, user: &User) -> String {
     if !user.is_of_provider() || state.level() < Level::FOUR {
         return String::new();
@@ -60,7 +58,6 @@ pub fn basis_of_rights(state: &State, user: &User) -> String {
     Vec::from_iter(PROVIDER_SETTINGS.iter().chain(&["oidc_scopes"]).map(value)).join("\n")
 }
 
-#[must_use]
 pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
     let is_granted = |scope: &Scope| grants.iter().any(|(group, of)| of == scope && groups.contains(group));
     Scope::ALL.into_iter().filter(is_granted).collect()
@@ -68,14 +65,12 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
 
 /// The groups that the app sees: those that a grant names. All others stay at the provider, because a person may have
 /// hundreds. Empty unless a grant opens the app's pages.
-#[must_use]
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants.iter().map(|(group, _)| group).filter(|group| uses_pages && groups.contains(*group)).cloned().collect()
 }
 
 /// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no names.
-#[must_use]
 pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
     let found = claims.get(claim).or_else(|| claim.split('.').try_fold(claims, |inner, name| inner.get(name)))?;
 
@@ -119,7 +114,6 @@ pub fn groups_among(all: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGr
 /// AD FS has only the last two.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "upn", "unique_name"];
 
-#[must_use]
 pub fn name_among(all: &[Value]) -> Option<&str> {
     NAME_CLAIMS
         .iter()
@@ -127,20 +121,17 @@ pub fn name_among(all: &[Value]) -> Option<&str> {
 }
 
 /// Whether many providers let people change this claim themselves.
-#[must_use]
 pub fn is_editable(claim: &str) -> bool {
     ["email", "family_name", "given_name", "name", "nickname", "phone_number", "preferred_username"].contains(&claim)
 }
 
 /// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose their other claims.
-#[must_use]
 pub fn mark(issuer: &str, subject: &str) -> String {
     format!("{MARK}{}", codec::hex(&checksum::sha256(&[issuer.as_bytes(), b"\0", subject.as_bytes()])))
 }
 
 impl User {
     /// Identifies the user to the app. It survives a restore, and a later user of the same name gets another.
-    #[must_use]
     pub fn id(&self, name: &str) -> String {
         let hash = if self.is_of_provider() {
             checksum::sha256(&[self.password_hash.as_bytes()])
@@ -150,19 +141,16 @@ impl User {
         codec::hex(hash.split_at(12).0)
     }
 
-    #[must_use]
     pub fn has_password(&self) -> bool {
         !self.password_hash.starts_with(crate::control::NO_PASSWORD)
     }
 
-    #[must_use]
     pub fn is_of_provider(&self) -> bool {
         self.password_hash.starts_with(MARK)
     }
 }
 
 /// The name that this person has, or else a free one like `wish`.
-#[must_use]
 pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
     if let Some((name, _)) = state.users.iter().find(|(_, user)| user.password_hash == mark) {
         return Some(name.clone());

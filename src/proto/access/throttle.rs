@@ -61,7 +61,6 @@ pub struct Throttle {
 
 impl Throttle {
     /// Keeps at most `records_max` keys, each until `forget_ms` without a failure.
-    #[must_use]
     pub fn new(records_max: usize, forget_ms: u64) -> Self {
         Self { records: BTreeMap::new(), order: BTreeMap::new(), touches: 0, records_max, forget_ms }
     }

@@ -30,19 +30,16 @@ const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
 
 /// The internal bucket with the archives of a bucket's objects.
-#[must_use]
 pub fn archives_bucket(objects: BucketId) -> String {
     format!("~once.{}", objects.0)
 }
 
 /// The key of a row's archive. `None` for an id of the greatest length, whose row keeps all its calls.
-#[must_use]
 pub fn archive_key(row: &IndexKey) -> Option<Key> {
     Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
 }
 
 /// The key of a saved archive, once its row has been restored into the bucket `objects`.
-#[must_use]
 pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
     let (_partition, id) = saved.as_bytes().split_last()?;
     archive_key(&IndexKey::new(objects, &Key::new(id.to_vec()).ok()?))
@@ -94,7 +91,6 @@ struct Call<'a> {
 }
 
 impl Archive {
-    #[must_use]
     pub fn new(stored: Option<(Blob, String)>) -> Self {
         Self { stored }
     }

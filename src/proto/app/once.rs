@@ -22,7 +22,6 @@ pub struct OnceScope {
 
 impl OnceScope {
     /// `argument` is JSON. Its spaces and the order of its fields do not count.
-    #[must_use]
     pub fn new(caller: &[u8], argument: Option<&str>) -> Self {
         let text = argument.unwrap_or_default();
         let canonical = serde_json::from_str(text).map(|mut value: serde_json::Value| {
@@ -80,7 +79,6 @@ impl OnceKey {
     /// The stored length of a key with a scope.
     pub(super) const SCOPED_BYTES: usize = SCOPED_KEY_BYTES + 8;
 
-    #[must_use]
     pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
         let unscoped = format!("{method}/{once}");
         let Some(OnceScope { caller, argument }) = scope else {
@@ -100,7 +98,6 @@ impl OnceKey {
     }
 
     /// `None` if `remembered` is another key.
-    #[must_use]
     pub fn compare(&self, remembered: &str) -> Option<Repeat> {
         if remembered == self.stored || self.unscoped.as_deref() == Some(remembered) {
             return Some(Repeat::SameArgument);

@@ -23,13 +23,11 @@ pub struct Commit {
 
 impl Commit {
     /// Whether its stamp can be compared with those in this bucket. `restored_ms` is the last restore of the whole site.
-    #[must_use]
     pub fn is_comparable(self, bucket: BucketId, restored_ms: u64) -> bool {
         self.bucket == bucket && self.stamp >= Stamp::after(restored_ms, None)
     }
 
     /// Whether a version was written after the commit, or is the put itself. One from the future is neither.
-    #[must_use]
     pub fn is_superseded_by(self, version: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version)
     }

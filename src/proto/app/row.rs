@@ -152,13 +152,11 @@ pub struct TimerFailure {
 }
 
 impl Put {
-    #[must_use]
     pub fn has_key_of(&self, other: &Self) -> bool {
         self.bucket == other.bucket && self.key == other.key
     }
 
     /// The value as it is stored.
-    #[must_use]
     pub fn text(&self) -> &str {
         match &self.value {
             Value::Json(json) => json.get(),
@@ -166,7 +164,6 @@ impl Put {
         }
     }
 
-    #[must_use]
     pub fn group(&self) -> Option<&str> {
         self.job.as_ref()?.group.as_deref()
     }
@@ -174,12 +171,10 @@ impl Put {
 
 impl Row {
     /// The size of the remembered `once` calls, capped at `DEDUP_BYTES_MAX`.
-    #[must_use]
     pub fn dedup_bytes(&self) -> usize {
         self.done.iter().map(CompletedCall::bytes).sum::<usize>().min(DEDUP_BYTES_MAX)
     }
 
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         // Require a JSON object, because serde would also accept an array for a struct.
         if !bytes.trim_ascii_start().starts_with(b"{") {

@@ -77,7 +77,6 @@ impl Tally {
         self
     }
 
-    #[must_use]
     pub fn blames_one_device(&self) -> bool {
         matches!(self.blamed, Senders::Device(_))
     }
@@ -88,7 +87,6 @@ impl Tally {
     }
 
     /// Returns the reason if this version fails and is worse than the previous one, whose counts are `before`.
-    #[must_use]
     pub fn failure_reason(&self, before: &Self) -> Option<String> {
         let Self { calls, failures, deaths, .. } = *self;
         // Ignore the failures of a single device. It could otherwise force a rollback, even of the update that locks it

@@ -140,7 +140,6 @@ pub struct Turn {
 }
 
 impl Trigger {
-    #[must_use]
     pub fn method(&self) -> &str {
         if let Self::Call { method, .. } = self { method } else { "wake" }
     }
@@ -148,7 +147,6 @@ impl Trigger {
 
 impl Turn {
     /// Creates a turn, whose first step is [`Step::Read`].
-    #[must_use]
     pub fn new(trigger: Trigger, format: u32) -> Self {
         Self {
             trigger,
@@ -186,7 +184,6 @@ impl Turn {
         Some(OnceKey::new(method, once, self.once_scope))
     }
 
-    #[must_use]
     pub fn row(&self) -> &Row {
         &self.row
     }
@@ -246,20 +243,17 @@ impl Turn {
     }
 
     /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with [`Step::Read`].
-    #[must_use]
     pub fn is_unconfirmed(&self) -> bool {
         self.is_unconfirmed
     }
 
     /// The ETag of [`Self::row`], if the object exists.
-    #[must_use]
     pub fn etag(&self) -> Option<&String> {
         self.etag.as_ref()
     }
 
     /// Whether an earlier turn has committed the put at this index. This turn's own puts follow all else, because it has not
     /// responded yet.
-    #[must_use]
     pub fn is_late(&self, index: usize) -> bool {
         !matches!(self.phase, Phase::Committing(_)) || index + self.new_puts < self.row.out.len()
     }
@@ -271,7 +265,6 @@ impl Turn {
     }
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
-    #[must_use]
     pub fn is_answered(&self) -> bool {
         matches!(self.phase, Phase::Answered | Phase::Archiving(_))
     }

@@ -45,14 +45,12 @@ pub struct Time {
 
 impl Time {
     /// The time of a clock that is always right.
-    #[must_use]
     pub fn right(wall_ms: u64) -> Self {
         Self { wall_ms, jumped_at_ms: 0, certain_ms: wall_ms }
     }
 
     /// The current time for a value that was written at `at_ms`. A jump does not matter to a value that was written
     /// after it. A write time in the future proves nothing, because the stamp was raised above an older write.
-    #[must_use]
     pub fn now_ms(self, at_ms: u64) -> u64 {
         if (self.jumped_at_ms..=self.wall_ms).contains(&at_ms) { self.wall_ms } else { self.certain_ms }
     }
@@ -81,7 +79,6 @@ impl Clock {
     }
 
     /// For a node that has no stored clock history, and last ran at wall time `before_ms`.
-    #[must_use]
     pub fn after(before_ms: u64, now: Reading) -> Self {
         // A time in the future shows only that one of the two is wrong.
         let certain_ms = if before_ms <= now.wall_ms { before_ms } else { 0 };
@@ -140,14 +137,12 @@ impl Clock {
     }
 
     /// The time at the last reading.
-    #[must_use]
     pub fn time(&self) -> Time {
         let Self { last: Reading { wall_ms, .. }, ahead_ms: [before, lately], jumped_at_ms, .. } = *self;
         Time { wall_ms, jumped_at_ms, certain_ms: wall_ms.saturating_sub(before.max(lately)) }
     }
 
     /// The time that is certain for values of any age. `None` on a node that has joined and cannot judge its clock yet.
-    #[must_use]
     pub fn trusted_ms(&self) -> Option<u64> {
         Some(self.time().certain_ms).filter(|certain_ms| *certain_ms >= NO_HISTORY_BELOW_MS)
     }
@@ -160,7 +155,6 @@ impl Clock {
     }
 
     /// The net recent jump, negative if backwards. `None` if the clock was corrected.
-    #[must_use]
     pub fn jumped_ms(&self) -> Option<i64> {
         (self.told_ms > 0).then_some(self.jumped_ms)
     }

@@ -67,7 +67,6 @@ pub enum Gap {
 }
 
 impl Gap {
-    #[must_use]
     pub fn in_words(self) -> String {
         match self {
             Self::WentBack { from, to } => format!("went back from group {from} to {to}"),
@@ -78,7 +77,6 @@ impl Gap {
 
 /// The id that a journal gets once it has regained all that was acknowledged under the id `previous`. Its upper half
 /// identifies `previous`. The lower half is random, because a disk can go back and be refilled a second time.
-#[must_use]
 pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
     lineage(previous) << 32 | random >> 32
 }
@@ -89,7 +87,6 @@ fn lineage(journal: u64) -> u64 {
 
 impl Reach {
     /// Compares this journal with what a peer remembers from an earlier run.
-    #[must_use]
     pub fn misses(&self, remembered: &Self) -> Option<Gap> {
         let from = remembered.group;
         // The peer has not stored the report that followed the last refill.
@@ -146,17 +143,14 @@ impl Memory {
         (refuted != Remembered::default()).then_some(refuted)
     }
 
-    #[must_use]
     pub fn of(&self, node: NodeId) -> Remembered {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -190,7 +184,6 @@ pub struct Doubt {
 }
 
 impl Doubt {
-    #[must_use]
     pub fn new(reach: Reach, patient_until_ms: u64) -> Self {
         Self { reach, patient_until_ms, answered: BTreeSet::new(), gap: None }
     }
@@ -203,13 +196,11 @@ impl Doubt {
         }
     }
 
-    #[must_use]
     pub fn has_heard(&self, node: NodeId) -> bool {
         self.answered.contains(&node)
     }
 
     /// `others` are all nodes that rely on this journal.
-    #[must_use]
     pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> Verdict {
         if let Some(gap) = self.gap {
             return Verdict::Misses(gap);
@@ -253,19 +244,16 @@ pub enum VoteGuard {
 
 impl VoteGuard {
     /// Whether it may vote, stand, and report that it hears no leader.
-    #[must_use]
     pub fn may_vote(self) -> bool {
         self == Self::Kept
     }
 
     /// Whether it votes again only after the others have elected a leader.
-    #[must_use]
     pub fn is_lost(self) -> bool {
         matches!(self, Self::Broken | Self::CatchingUp { .. })
     }
 
     /// Whether it may take entries of a leader of this term.
-    #[must_use]
     pub fn may_take(self, term: u64) -> bool {
         match self {
             Self::Asking | Self::Broken => false,

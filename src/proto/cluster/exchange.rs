@@ -36,7 +36,6 @@ const PAGES_PER_SAMPLE: u32 = 4;
 pub const SUSPECTS_MAX: usize = 2_000;
 
 /// Whether this owner starts the comparisons of a partition with `other`.
-#[must_use]
 pub fn asks(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
     // Each node of a pair starts for every second partition.
     let lower = me.0.wrapping_add(other.0).wrapping_add(u64::from(partition.0)) % 2 == 0;
@@ -319,7 +318,6 @@ impl<P: Clone + Ord> Compare<P> {
         self.todo.take()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         self.until_ms
     }
@@ -345,18 +343,15 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     /// Pages of fingerprints that were compared so far.
-    #[must_use]
     pub fn pages(&self) -> u32 {
         self.pages
     }
 
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.step == Step::End
     }
 
     /// `None` unless the comparison ran to its end.
-    #[must_use]
     pub fn outcome(&self) -> Option<Ended> {
         (self.has_ended() && !self.broken).then_some(self.done)
     }

@@ -95,7 +95,6 @@ pub struct Pull<P> {
 
 impl<P: Clone> Pull<P> {
     /// `sources` is in order of preference.
-    #[must_use]
     pub fn new(me: NodeId, sources: Vec<NodeId>, here: Here) -> Self {
         let merged = if here == Here::All { BTreeSet::from([me]) } else { BTreeSet::new() };
         let some = here != Here::Nothing;
@@ -105,12 +104,10 @@ impl<P: Clone> Pull<P> {
     }
 
     /// The starting point of the next pull, if this one ends early.
-    #[must_use]
     pub fn here(&self) -> Here {
         if self.some { Here::Some } else { Here::Nothing }
     }
 
-    #[must_use]
     pub fn merged(&self) -> &BTreeSet<NodeId> {
         &self.merged
     }
@@ -247,7 +244,6 @@ impl<P: Clone> Pull<P> {
         self.todo.take()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         match &self.copying {
             // Only the local disk is awaited.

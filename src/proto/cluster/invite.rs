@@ -62,14 +62,12 @@ struct Body {
     seeds: Vec<String>,
 }
 
-#[must_use]
 pub fn secret_hash(secret: &Redacted<[u8; 32]>) -> [u8; 32] {
     checksum::sha256(&[b"ringfort join secret", secret.reveal()])
 }
 
 impl JoinToken {
     /// The line to copy. It is a secret.
-    #[must_use]
     pub fn reveal(&self) -> String {
         let Self { seeds, authority, secret, expires_ms } = self;
         let authority = *authority;
@@ -127,13 +125,11 @@ impl JoinToken {
         Ok(Self { seeds, authority, secret: Redacted::new(secret), expires_ms })
     }
 
-    #[must_use]
     pub fn secret_hash(&self) -> [u8; 32] {
         secret_hash(&self.secret)
     }
 
     /// Only a hint, because the cluster's clock decides.
-    #[must_use]
     pub fn seems_expired(&self, wall_ms: u64) -> bool {
         wall_ms >= self.expires_ms
     }

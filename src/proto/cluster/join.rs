@@ -59,12 +59,10 @@ pub enum JoinResponse {
 
 impl JoinRequest {
     /// The architecture of the machine that sent these bytes, unless it is ours.
-    #[must_use]
     pub fn other_architecture(bytes: &[u8]) -> Option<&'static str> {
         KNOCKS.into_iter().find(|(_, tag)| *tag != KNOCK && codec::verify(tag, bytes).is_ok()).map(|(name, _)| name)
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, KNOCK, self)
     }
@@ -75,7 +73,6 @@ impl JoinRequest {
 }
 
 impl JoinResponse {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, WELCOME, self)
     }

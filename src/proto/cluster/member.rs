@@ -148,7 +148,6 @@ pub struct Membership {
 
 impl Membership {
     /// All times come from a steady clock.
-    #[must_use]
     pub fn new(setup: Setup, now_ms: u64) -> Self {
         let Setup { node, start, seed, .. } = setup;
         let id = Id { node, start, bump: 0 };
@@ -281,7 +280,6 @@ impl Membership {
         self.effects.pop_front()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         let knock = self.peers.values().filter(|peer| !peer.seen.is_active()).map(|peer| peer.knock_ms).min();
         let knock = knock.filter(|_| self.record.goodbye.is_none());
@@ -289,14 +287,12 @@ impl Membership {
     }
 
     /// A node's last report on itself.
-    #[must_use]
     pub fn news_of(&self, node: NodeId) -> Option<&News> {
         self.peers.get(&node)?.record.as_ref().map(|(record, _)| &record.news)
     }
 
     /// The highest known start number of a node, if its last message had a lower one. Such messages are ignored for
     /// ever, so the node must start again with a higher number. `remembered` is one that the caller knows.
-    #[must_use]
     pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
         let peer = self.peers.get(&node)?;
         let reported = peer.reported_start?;
@@ -380,7 +376,6 @@ impl Membership {
     }
 
     /// The local health score; 0 is healthy.
-    #[must_use]
     pub fn score(&self) -> u8 {
         self.score
     }
@@ -408,7 +403,6 @@ impl Membership {
         self.peers.iter().map(|(node, peer)| (*node, &peer.seen))
     }
 
-    #[must_use]
     pub fn seen(&self, node: NodeId) -> Option<&PeerState> {
         self.peers.get(&node).map(|peer| &peer.seen)
     }

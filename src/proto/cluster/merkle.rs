@@ -47,14 +47,12 @@ pub struct Scope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Leaves([u64; LEAVES / 64]);
 
-#[must_use]
 pub fn leaf_of(key: &[u8]) -> u8 {
     // The seed makes this independent of the ring's hash, whose top byte is the same for all keys of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
 /// What one key adds to its leaf and to the root.
-#[must_use]
 pub fn entry(key: &[u8], fingerprint: u64) -> u64 {
     xxh3::xxh3_64_with_seed(key, fingerprint)
 }
@@ -67,7 +65,6 @@ impl Default for Tree {
 
 impl Tree {
     /// `None` if the number of leaves is wrong.
-    #[must_use]
     pub fn of(leaves: &[u64]) -> Option<Self> {
         Some(Self(Box::new(leaves.try_into().ok()?)))
     }
@@ -82,18 +79,15 @@ impl Tree {
         }
     }
 
-    #[must_use]
     pub fn root(&self) -> u64 {
         self.0.iter().fold(0, |sum, leaf| sum.wrapping_add(*leaf))
     }
 
-    #[must_use]
     pub fn leaves(&self) -> &[u64] {
         &self.0[..]
     }
 
     /// The difference of two trees that span all buckets.
-    #[must_use]
     pub fn difference(&self, other: &Self) -> Difference {
         let whole = |tree: &Self| [BucketTree { bucket: BucketId(0), root: tree.root(), leaves: Some(tree.clone()) }];
         Difference::between(&whole(self), &whole(other))
@@ -116,7 +110,6 @@ impl TryFrom<Vec<u64>> for Tree {
 
 impl Difference {
     /// A bucket that one side does not list is empty there.
-    #[must_use]
     pub fn between(mine: &[BucketTree], theirs: &[BucketTree]) -> Self {
         let empty = BucketTree { bucket: BucketId(0), root: 0, leaves: Some(Tree::default()) };
         let mut pairs: BTreeMap<_, _> = mine.iter().map(|tree| (tree.bucket, (tree, &empty))).collect();
@@ -138,7 +131,6 @@ impl Difference {
         Self(amounts)
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -154,7 +146,6 @@ impl Difference {
     }
 
     /// The leaves that differ in each bucket.
-    #[must_use]
     pub fn leaves_by_bucket(&self) -> BTreeMap<BucketId, Leaves> {
         let mut buckets = BTreeMap::<_, Leaves>::new();
         for (bucket, leaf) in self.0.keys() {
@@ -167,7 +158,6 @@ impl Difference {
         buckets
     }
 
-    #[must_use]
     pub fn scope(&self) -> Scope {
         let mut scope = Scope::default();
         for (bucket, leaf) in self.0.keys() {
@@ -184,7 +174,6 @@ impl Difference {
 impl Leaves {
     pub const ALL: Self = Self([u64::MAX; _]);
 
-    #[must_use]
     pub fn overlaps(&self, other: Self) -> bool {
         self.0.iter().zip(other.0).any(|(mine, theirs)| mine & theirs != 0)
     }
@@ -196,13 +185,11 @@ impl Leaves {
     }
 
     /// Whether the key falls into one of these leaves.
-    #[must_use]
     pub fn has(&self, key: &[u8]) -> bool {
         let leaf = leaf_of(key);
         self.0.get(usize::from(leaf / 64)).is_some_and(|word| word & 1 << (leaf % 64) != 0)
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }

@@ -49,7 +49,6 @@ pub enum Due {
 
 impl Due {
     /// `None` if the object stays until it is written again.
-    #[must_use]
     pub fn of(object: &Object) -> Option<Self> {
         if outbox::keeps(object) {
             return None;
@@ -77,12 +76,10 @@ pub struct Floor {
 
 impl Floor {
     /// A floor that was read from disk.
-    #[must_use]
     pub fn at(floor: u64) -> Self {
         Self { current: floor, enforced: floor }
     }
 
-    #[must_use]
     pub fn get(self) -> u64 {
         self.current
     }
@@ -111,7 +108,6 @@ impl Floor {
     /// Whether a copy that was read at floor `read_at` may hold a purged value. Holding the key is no protection: an object
     /// written after the purge does not know the deletion. Before the removal it is, and then we accept the copy. A refused
     /// sender would adopt the floor and could no longer agree, so one busy key would stop every purge of its partition.
-    #[must_use]
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
         !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on())
             && read_at < if holds_key { self.enforced } else { self.current }
@@ -130,7 +126,6 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
 }
 
 /// Whether an object may be purged: it has no live value, no outbox and no operation that must still be remembered.
-#[must_use]
 pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
     !memory.just_begun
@@ -142,7 +137,6 @@ pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
 /// Whether the cell of a strong key is so new that its proposal may still be running. Between the rounds of a first
 /// write, a cell looks like a tombstone. A purge at its stamp would hide the outcome of that write, and of other first
 /// writes in its partition.
-#[must_use]
 pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings.iter().any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
@@ -284,7 +278,6 @@ impl<P: Clone> Purge<P> {
         self.todo.pop_front()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         self.until_ms
     }
@@ -298,12 +291,10 @@ impl<P: Clone> Purge<P> {
     }
 
     /// Whether each tombstone is still needed by some member.
-    #[must_use]
     pub fn keeps_all(&self) -> bool {
         !self.agreed.contains(&true)
     }
 
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.step == Step::End && self.todo.is_empty()
     }

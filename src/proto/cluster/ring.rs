@@ -21,7 +21,6 @@ pub mod what_if;
 /// bucket spread over all owners. With [`PartitionBy::Prefix`], only the bytes before the first `/` count.
 ///
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
-#[must_use]
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
     if bucket.0 & (LOG_BIT | PLACED_BIT) != 0 {
         return PartitionId(key.last().copied().unwrap_or_default());
@@ -31,13 +30,11 @@ pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
 }
 
 /// The partition of all keys that begin with `prefix`, if they share one.
-#[must_use]
 pub fn partition_of_all(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
     (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/')).then(|| partition_of(bucket, prefix))
 }
 
 /// A key's position on the ring. Its top byte is the partition.
-#[must_use]
 pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
     match PartitionBy::of(bucket) {
         PartitionBy::Key => hash_of(bucket, key),
@@ -46,7 +43,6 @@ pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
 }
 
 /// Identifies a key without showing it.
-#[must_use]
 pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
     let hash = u128::from_be_bytes(checksum::sha256_16(&[&bucket.0.to_be_bytes(), key]));
     u64::try_from(hash >> 64).unwrap_or(u64::MAX)

@@ -25,7 +25,6 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    #[must_use]
     pub fn of(object: &Object) -> Self {
         Self {
             fingerprint: object.fingerprint(),
@@ -116,7 +115,6 @@ impl Summary {
         self.0.retain(|it| keep(it.id));
     }
 
-    #[must_use]
     pub fn bucket(&self, bucket: BucketId) -> Totals {
         self.position(bucket).ok().and_then(|at| self.0.get(at)).map(|it| it.totals).unwrap_or_default()
     }

@@ -18,7 +18,6 @@ const STAMP_TOLERANCE_MS: u64 = 2;
 const REPORT_STEP_BACK_MS: u64 = 10;
 
 /// A peer's clock after a new report. A delay only ever makes a report too low, so the higher estimate is the better one.
-#[must_use]
 pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
     if expected_ms.saturating_sub(reported_ms) > REPORT_LAG_MS {
         return reported_ms;
@@ -35,13 +34,11 @@ pub struct ClusterTime {
 }
 
 impl ClusterTime {
-    #[must_use]
     pub fn agreed(now_ms: u64) -> Self {
         Self { now_ms, doubt_ms: 0 }
     }
 
     /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a wrong one.
-    #[must_use]
     pub fn of(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> Option<Self> {
         Self::preferring_own(own_ms, known_ms, voters, REPORT_LAG_MS)
     }
@@ -50,7 +47,6 @@ impl ClusterTime {
     /// a quorum can surface later, and only its stamp keeps it from replacing what was written meanwhile.
     ///
     /// In a dispute it is the latest clock, because the usual wrong clock is one that a power cut has reset.
-    #[must_use]
     pub fn stamp_ms(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return own_ms;
@@ -76,13 +72,11 @@ impl ClusterTime {
         Some(Self::agreed(if own_ms.abs_diff(median_ms) <= within_ms { own_ms } else { median_ms }))
     }
 
-    #[must_use]
     pub fn latest_ms(self) -> u64 {
         self.now_ms.saturating_add(self.doubt_ms)
     }
 
     /// Whether a TTL that begins now would outlast any outcome of the dispute.
-    #[must_use]
     pub fn can_measure(self, ttl_ms: u64) -> bool {
         self.doubt_ms < ttl_ms
     }

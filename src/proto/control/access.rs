@@ -82,13 +82,11 @@ impl State {
         (admins.next() == Some(name) && admins.next().is_none()).then_some(name)
     }
 
-    #[must_use]
     pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
         self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get_key_value(id))
     }
 
     /// The name of a recently removed token.
-    #[must_use]
     pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
         self.sections.removed_tokens.iter().find(|(known, _)| known == hash).map(|(_, name)| name.as_str())
     }
@@ -152,7 +150,6 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    #[must_use]
     pub fn groups_of(&self, user: &str) -> &BTreeSet<String> {
         static NONE: BTreeSet<String> = BTreeSet::new();
         self.sections.user_groups.get(user).unwrap_or(&NONE)

@@ -101,13 +101,11 @@ impl State {
     }
 
     /// Whether a restore keeps the app's code from running.
-    #[must_use]
     pub fn is_app_held(&self) -> bool {
         self.sections.app_site.is_held || self.awaits_first_buckets()
     }
 
     /// The buckets that the active version declares. `None` without an app, and until they are recorded.
-    #[must_use]
     pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
         self.sections.app_buckets.get(&self.sections.app.current()?.package)
     }
@@ -126,7 +124,6 @@ impl State {
     }
 
     /// Whether the app keeps the objects of a class in this bucket.
-    #[must_use]
     pub fn holds_objects(&self, name: &str) -> bool {
         if let Some(declared) = self.app_buckets() {
             return declared.of_objects.contains(name);
@@ -140,7 +137,6 @@ impl State {
     }
 
     /// A bucket of the app into which its objects can put values.
-    #[must_use]
     pub fn bucket_open_to_puts(&self) -> Option<&String> {
         let declared = self.app_buckets()?;
         let takes_puts = |bucket: &Bucket| matches!(bucket.definition.kind, Kind::Lww | Kind::Siblings | Kind::Strong);
@@ -248,13 +244,11 @@ impl State {
     }
 
     /// The bucket with the older `once` keys of a bucket's objects, if any of them has been busy.
-    #[must_use]
     pub fn archives_of(&self, objects: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects))
     }
 
     /// The bucket and the key of the archive that belongs to an object's row.
-    #[must_use]
     pub fn archive_of(&self, row: &IndexKey) -> Option<(&Bucket, IndexKey)> {
         let archives = self.archives_of(row.bucket())?;
         Some((archives, IndexKey::new(archives.id, &archive_key(row)?)))

@@ -29,7 +29,6 @@ impl Command {
     }
 
     /// The audit record that describes what this command would do to `state`.
-    #[must_use]
     pub fn audit_record(&self, state: &State) -> AuditRecord {
         match self {
             Self::PutBucket { name, definition } => put_bucket_record(state, name, definition),
@@ -103,7 +102,6 @@ impl Command {
 
 impl State {
     /// Whether the audit still records the removal of a bucket with this name.
-    #[must_use]
     pub fn was_bucket_removed(&self, name: &str) -> bool {
         let removal = Action::Remove.on(Bucket, name);
         self.audit.entries().any(|entry| entry.record == removal)

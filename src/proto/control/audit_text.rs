@@ -13,7 +13,6 @@ use ringfort_base::units::short_duration;
 
 impl Command {
     /// The audit text: the rest of a sentence that begins with the author.
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Begin(birth) => format!("begins cluster {}", birth.cluster),
@@ -88,7 +87,6 @@ impl Command {
 
     /// Whether the command changes who has access, or their rights. Users' actions on their own account are excluded,
     /// or sign-ins would push out the important entries.
-    #[must_use]
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)

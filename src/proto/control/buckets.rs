@@ -31,7 +31,6 @@ impl State {
     }
 
     /// The user's bucket that an internal one belongs to. The name of such a part ends with its owner's id.
-    #[must_use]
     pub fn owner_of_part(&self, name: &str) -> Option<&String> {
         let (_, id) = name.rsplit_once(['.', '-']).filter(|_| key::is_internal_bucket(name))?;
         self.user_buckets().find(|(_, bucket)| bucket.id.0.to_string() == id).map(|(name, _)| name)

@@ -15,7 +15,6 @@ const AUDITED: u32 = 39;
 const NESTING_MAX: usize = 2;
 
 impl Command {
-    #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_vec(self).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here, and any test would find that bug.

@@ -21,7 +21,6 @@ pub struct RestoredCopy {
 }
 
 impl State {
-    #[must_use]
     pub fn is_restored_copy(&self) -> bool {
         self.sections.restored_copy.is_some()
     }
@@ -33,7 +32,6 @@ impl State {
 
     /// Whether a task or source waits for the promotion. That includes the app's tasks, because one that writes before
     /// it calls a server would use up its tries. A task without a `call` runs only if a program connects to take it.
-    #[must_use]
     pub fn holds_task(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call.is_some()
     }

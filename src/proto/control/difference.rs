@@ -16,14 +16,12 @@ use ringfort_base::units::short_duration;
 type Fields = Vec<(&'static str, String)>;
 
 /// Marks text that may name a place or a person of the customer. A bundle with pseudonyms hides all of it.
-#[must_use]
 pub fn private(text: &str) -> String {
     format!("“{}”", text.replace(['“', '”'], "\""))
 }
 
 impl Command {
     /// Like [`Self::in_words`], but with the old values if the command changes something in `state`.
-    #[must_use]
     pub fn in_words_at(&self, state: &State) -> String {
         let plain = || {
             let Self::Cluster(change) = self else { return self.in_words() };

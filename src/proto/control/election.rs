@@ -46,7 +46,6 @@ pub struct ElectionTimer {
 impl ElectionTimer {
     /// For one lease a starting node acts as if it had just heard a leader, because it may have promised that before it
     /// stopped.
-    #[must_use]
     pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, draw: u64) -> Self {
         let patience_ms = lease_ms + draw % lease_ms.max(1);
         let heard_ms = Some(now_ms);
@@ -70,7 +69,6 @@ impl ElectionTimer {
     }
 
     /// This node's answer to a pre-vote.
-    #[must_use]
     pub fn hears_leader(&self, now_ms: u64) -> bool {
         self.heard_ms.is_some_and(|heard| now_ms < heard + self.lease_ms)
     }

@@ -26,7 +26,6 @@ impl Bucket {
 
 impl State {
     /// `None` unless this is a file bucket.
-    #[must_use]
     pub fn chunks_of(&self, bucket: BucketId) -> Option<&Bucket> {
         self.buckets.get(&chunks_bucket(bucket))
     }

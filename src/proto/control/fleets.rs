@@ -125,7 +125,6 @@ impl State {
     }
 
     /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
-    #[must_use]
     pub fn fleet_volume(&self, name: &str) -> u64 {
         let default = if self.has_rule(Rule::LimitsFleetVolumes) { fleet::VOLUME_DEFAULT } else { 0 };
         self.sections.fleet_volumes.get(name).copied().unwrap_or(default)
@@ -141,7 +140,6 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    #[must_use]
     pub fn blocked_devices(&self) -> usize {
         self.sections.fleets.values().map(|fleet| fleet.blocked.len()).sum()
     }

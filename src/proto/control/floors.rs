@@ -31,13 +31,11 @@ impl State {
     }
 
     /// New versions in this bucket sort after it. A restore sets it if a saved version is ahead of the clock.
-    #[must_use]
     pub fn stamp_floor(&self, bucket: BucketId) -> Option<Stamp> {
         self.sections.stamp_floors.get(&bucket).copied()
     }
 
     /// How often the control state was lost. The layout's version jumps once for each loss.
-    #[must_use]
     pub fn recoveries(&self) -> u64 {
         self.layout.version / FENCE_JUMP
     }

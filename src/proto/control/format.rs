@@ -30,14 +30,12 @@ impl Level {
     pub const NEWEST: Self = Self::FOUR;
 
     /// The highest level that a release reads, as far as this program knows. The default for an unsupported release.
-    #[must_use]
     pub fn of(name: &str) -> Self {
         let reached = FIRST_RELEASES.into_iter().filter(|(_, first)| !release::is_newer(first, name));
         reached.map(|(level, _)| level).max().unwrap_or_default()
     }
 
     /// This level with its first release. `None` for a level at which this program does not serve.
-    #[must_use]
     pub fn format(self) -> Option<Format> {
         let (level, first) = FIRST_RELEASES.into_iter().find(|(level, _)| *level == self)?;
         Some(Format { level, release: first.to_owned() })
@@ -53,7 +51,6 @@ pub struct Format {
 
 impl Command {
     /// The level that the cluster must have before this command enters its log.
-    #[must_use]
     pub fn level(&self) -> Level {
         // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(OLDEST)` into a loop and then assumes that
         // every result is at least that level, so a new cluster refuses its first command.
@@ -86,7 +83,6 @@ impl Command {
     }
 
     /// The format to which this command raises the cluster.
-    #[must_use]
     pub fn raises_to(&self) -> Option<&Format> {
         if let Self::Ordered { command, .. } | Self::Audited { command, .. } = self {
             return command.raises_to();
@@ -96,13 +92,11 @@ impl Command {
 }
 
 impl State {
-    #[must_use]
     pub fn level(&self) -> Level {
         self.sections.format.as_ref().map(|format| format.level).unwrap_or_default()
     }
 
     /// Whether a node understands the messages of this level. That is enough for one that stores no new format.
-    #[must_use]
     pub fn understands(&self, node: NodeId, level: Level) -> bool {
         self.level() >= level || self.member(node).is_some_and(|member| Level::of(&member.release) >= level)
     }

@@ -50,13 +50,11 @@ pub enum Tip {
 }
 
 impl History {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.branches.is_empty()
     }
 
     /// The tip of the entries before `next`.
-    #[must_use]
     pub fn tip(&self, next: u64) -> Tip {
         match self.branches.iter().rfind(|branch| branch.first < next) {
             Some(branch) => Tip::Entry { branch: branch.id, index: branch.last.min(next - 1) },
@@ -67,7 +65,6 @@ impl History {
 
     /// The lowest bucket number that the two histories may have issued differently. `None` if they have no common part
     /// that both remember.
-    #[must_use]
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| other.branches.iter().rposition(|known| known.id == branch.id);
         let common = self.branches.iter().enumerate().rev().find_map(|(at, it)| Some((at, position_in_other(it)?)));
@@ -109,7 +106,6 @@ pub struct Lineage {
 
 impl Lineage {
     /// Whether this log has every entry that `other` has applied. `None` if it does not remember that far back.
-    #[must_use]
     pub fn contains(&self, other: &Self) -> Option<bool> {
         match (self.history.tip(other.applied), other.history.tip(other.applied)) {
             // A new node, or one that was last up below level 4.
@@ -120,7 +116,6 @@ impl Lineage {
     }
 
     /// Whether each has applied entries that the other lacks. Within one history that cannot happen.
-    #[must_use]
     pub fn diverges_from(&self, other: &Self) -> bool {
         self.contains(other) == Some(false) && other.contains(self) == Some(false)
     }
@@ -144,20 +139,17 @@ impl HistoryMark {
     const TAG: u8 = 0xff;
 
     /// `None` before the first branch, when peers may run a release that knows no marks.
-    #[must_use]
     pub fn of(history: &History, next: u64) -> Option<Self> {
         let Tip::Entry { branch, index } = history.tip(next) else { return None };
         Some(Self { next, branch, index })
     }
 
-    #[must_use]
     pub fn before(self, request: &[u8]) -> Vec<u8> {
         let fields = [self.next, self.branch, self.index].map(u64::to_le_bytes);
         [&[Self::TAG], fields.as_flattened(), request].concat()
     }
 
     /// The mark, if there is one, and the request.
-    #[must_use]
     pub fn split(bytes: &[u8]) -> (Option<Self>, &[u8]) {
         let parse = || {
             let (next, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
@@ -170,7 +162,6 @@ impl HistoryMark {
     }
 
     /// Whether a node that has applied the entries before `applied` can see that it has another history.
-    #[must_use]
     pub fn contradicts(self, history: &History, applied: u64) -> bool {
         let own = history.tip(self.next);
         applied >= self.next && own != Tip::Unknown && own != Tip::Entry { branch: self.branch, index: self.index }
@@ -179,7 +170,6 @@ impl HistoryMark {
 
 impl Command {
     /// The id of the branch that this command begins.
-    #[must_use]
     pub fn begins_branch(&self) -> Option<u64> {
         if let Self::BeginBranch { id } = self { Some(*id) } else { None }
     }
@@ -200,14 +190,12 @@ impl State {
     }
 
     /// The names of the user's buckets from this number on.
-    #[must_use]
     pub fn buckets_from(&self, number: u32) -> Vec<String> {
         self.user_buckets().filter(|(_, bucket)| number_of(bucket.id) >= number).map(|(name, _)| name.clone()).collect()
     }
 
     /// The bucket number from which a node must drop its data, before it replaces this state by `new`. `None` if all its
     /// ids keep their meaning. It has applied the entries before `applied`.
-    #[must_use]
     pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
         // Only a recovery can make a node leave its history.
         if new.generation <= self.generation {

@@ -94,17 +94,14 @@ impl State {
 
     /// The numbers on which verdicts for operators are based. Internal buckets, such as the task ledger, must not lower
     /// them.
-    #[must_use]
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
         self.user_buckets().map(|(_, bucket)| bucket.numbers).collect()
     }
 
-    #[must_use]
     pub fn numbers(&self) -> Vec<BucketNumbers> {
         self.buckets.values().map(|bucket| bucket.numbers).collect()
     }
 
-    #[must_use]
     pub fn preview(&self, live: &BTreeSet<NodeId>) -> Option<Preview> {
         let staged = self.staged.as_ref()?;
         Some(staged.plan.preview(&self.layout, live, &self.numbers()))
@@ -278,7 +275,6 @@ impl State {
     }
 
     /// The node that owns everything while there is no third node, if `node` is the second.
-    #[must_use]
     pub fn only_owner_beside(&self, node: NodeId) -> Option<&Member> {
         let only = self.layout.nodes.keys().next().filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
         let waits = |member: &Member| member.stays() && member.weight > 0 && member.replaces.is_none();

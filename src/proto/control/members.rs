@@ -221,13 +221,11 @@ impl Member {
         }
     }
 
-    #[must_use]
     pub fn candidate(&self) -> Candidate {
         Candidate { zone: self.zone.clone(), weight: self.weight }
     }
 
     /// Whether it is to own data.
-    #[must_use]
     pub fn stays(&self) -> bool {
         matches!(self.state, MemberState::Joining | MemberState::Member)
     }
@@ -243,7 +241,6 @@ impl Member {
 }
 
 /// Like [`State::machine_label`], for a name from elsewhere.
-#[must_use]
 pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
     match name {
         Some(name) => format!("machine `{name}`"),
@@ -253,7 +250,6 @@ pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
 
 impl State {
     /// A node in a sentence: "machine `n2`", or "machine 2" if it is no member.
-    #[must_use]
     pub fn machine_label(&self, node: NodeId) -> String {
         machine_label(node, self.members.get(&node).map(|member| member.name.as_str()))
     }
@@ -273,13 +269,11 @@ impl State {
     }
 
     /// `None` for a removed node.
-    #[must_use]
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node).filter(|member| member.state != MemberState::Removed)
     }
 
     /// Whether the node was removed. An id that this state has not issued yet is not, because the state may be stale.
-    #[must_use]
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.members.get(&node).map_or(node.0 < self.next_node, |member| member.state == MemberState::Removed)
     }
@@ -469,7 +463,6 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
 }
 
 /// Checks only the syntax of `host:port`.
-#[must_use]
 pub fn is_address(text: &str) -> bool {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
     let port = text.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));

@@ -18,7 +18,6 @@ const NAME_PREFIX: &str = "ringfort.recovered.";
 /// More than any map has strong fields.
 const FIELDS_MAX: usize = 256;
 
-#[must_use]
 pub fn is_recovered_bucket(name: &str) -> bool {
     name.starts_with(NAME_PREFIX)
 }

@@ -40,7 +40,6 @@ pub struct NextIds {
 }
 
 impl State {
-    #[must_use]
     pub fn next_ids(&self) -> NextIds {
         let numbered = [self.next_node, self.next_token, self.next_invite];
         NextIds { bucket: self.next_bucket, sink: self.sections.sinks.last_id, numbered }
@@ -70,7 +69,6 @@ impl State {
     }
 
     /// The time, author and text of the last audit entry, as a phrase.
-    #[must_use]
     pub fn last_change(&self) -> String {
         match self.audit.entries().next_back() {
             Some(entry) => format!("{} (`{}` {})", time::rfc3339(entry.by.at_ms), entry.by.name, entry.what),

@@ -11,19 +11,16 @@ use ringfort_base::checksum;
 const STAGING_PREFIX: &str = "ringfort.restoring.";
 
 /// The bucket that a restore fills in order to replace `bucket`.
-#[must_use]
 pub fn staging_bucket(bucket: &str) -> String {
     format!("{STAGING_PREFIX}{:016x}", checksum::sha256_u64(&[bucket.as_bytes()]))
 }
 
-#[must_use]
 pub fn is_staging_bucket(name: &str) -> bool {
     name.starts_with(STAGING_PREFIX)
 }
 
 impl Unfinished {
     /// The existing bucket that this restore replaces. It is closed, but its content is intact.
-    #[must_use]
     pub fn replaced(&self) -> Option<&String> {
         let is_replaced = |name: &&String| self.marker == marker_of(Some(&staging_bucket(name)));
         self.closed.iter().find(is_replaced)
@@ -32,7 +29,6 @@ impl Unfinished {
 
 impl State {
     /// Whether a restore is about to replace this bucket.
-    #[must_use]
     pub fn is_being_replaced(&self, bucket: &str) -> bool {
         let restore = self.unfinished_restore(&marker_of(Some(&staging_bucket(bucket))));
         restore.is_some_and(|restore| restore.closed.contains(bucket))

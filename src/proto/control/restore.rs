@@ -96,7 +96,6 @@ pub enum Obstacle {
 }
 
 /// The marker of a restore into this bucket, or of a whole backup. The same command finds the same marker.
-#[must_use]
 pub fn marker_of(bucket: Option<&str>) -> String {
     match bucket {
         None => format!("{MARKER_PREFIX}{WHOLE}"),
@@ -104,7 +103,6 @@ pub fn marker_of(bucket: Option<&str>) -> String {
     }
 }
 
-#[must_use]
 pub fn is_marker(bucket: &str) -> bool {
     bucket.starts_with(MARKER_PREFIX)
 }
@@ -142,13 +140,11 @@ impl Unfinished {
 
     /// Stores this record in place of `old`. The command fails after any change, because a stale record would close a
     /// bucket that has been opened since.
-    #[must_use]
     pub fn replacing(self, old: &Self) -> Command {
         Command::UpdateRestore { old: Box::new(old.clone()), new: Box::new(self) }
     }
 
     /// Keeps only some buckets closed, and ends the restore if none is left.
-    #[must_use]
     pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut rest = self.clone();
         rest.closed.retain(stays_closed);
@@ -172,24 +168,20 @@ impl State {
         markers.map(|(name, bucket)| Unfinished::read(name, bucket))
     }
 
-    #[must_use]
     pub fn unfinished_restore(&self, marker: &str) -> Option<Unfinished> {
         self.buckets.get(marker).map(|bucket| Unfinished::read(marker, bucket))
     }
 
-    #[must_use]
     pub fn has_closed_buckets(&self) -> bool {
         self.unfinished_restores().any(|restore| !restore.closed.is_empty())
     }
 
     /// Whether the restore of a whole backup still keeps buckets closed.
-    #[must_use]
     pub fn is_being_restored(&self) -> bool {
         self.unfinished_restore(&marker_of(None)).is_some_and(|restore| !restore.closed.is_empty())
     }
 
     /// Whether the restore of a whole backup has yet to open its objects and queues.
-    #[must_use]
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_of(None)).is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
     }

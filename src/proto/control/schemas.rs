@@ -97,7 +97,6 @@ fn strong_like(map: &Definition) -> Definition {
 }
 
 /// Why a bucket cannot have these strong fields.
-#[must_use]
 pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
     if strong.is_empty() {
         None
@@ -118,21 +117,18 @@ fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Re
 }
 
 impl State {
-    #[must_use]
     pub fn schema(&self, bucket: BucketId) -> &Schema {
         static NONE: Schema = Schema { strong: BTreeSet::new(), indexes: BTreeMap::new() };
         self.sections.schemas.get(&bucket).unwrap_or(&NONE)
     }
 
     /// The strong fields of a bucket, with the bucket that holds them.
-    #[must_use]
     pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
         let names = Some(&self.schema(bucket).strong).filter(|names| !names.is_empty())?;
         Some((names, self.buckets.get(&strong_bucket(bucket))?))
     }
 
     /// Why the records of this map take no TTL; none if they do.
-    #[must_use]
     pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
         let is_this = |name: &String| self.buckets.get(name).is_some_and(|bucket| bucket.id == map);
         let is_linked = self.sections.site.without_ttl.iter().any(is_this);
@@ -270,7 +266,6 @@ fn is_name(name: &str) -> bool {
 }
 
 /// A name for an index of this field.
-#[must_use]
 pub fn name_for(field: &str) -> String {
     let plain = |letter: char| if letter.is_ascii_alphanumeric() || "_-".contains(letter) { letter } else { '_' };
     field.trim_start_matches('/').chars().take(NAME_CHARS_MAX).map(plain).collect()

@@ -11,12 +11,10 @@ use serde::{Deserialize, Serialize};
 pub struct Secret(String);
 
 impl Secret {
-    #[must_use]
     pub fn new(text: String) -> Self {
         Self(text)
     }
 
-    #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
     }

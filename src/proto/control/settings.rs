@@ -26,7 +26,6 @@ pub type Settings = BTreeMap<String, Secret>;
 pub type Changes = BTreeMap<String, Option<Secret>>;
 
 /// Whether these changes would send the stored password to another relay.
-#[must_use]
 pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
     let moves =
         changes.get(MAIL_SERVER).zip(settings.get(MAIL_SERVER)).is_some_and(|(new, old)| new.as_ref() != Some(old));

@@ -24,13 +24,11 @@ impl State {
     }
 
     /// The bucket that holds this bucket's log.
-    #[must_use]
     pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
         Some(self.buckets.get(&log_bucket(self.buckets.get(bucket)?.id))?.id)
     }
 
     /// All logs, by the id of the bucket whose changes they hold.
-    #[must_use]
     pub fn logs(&self) -> BTreeMap<BucketId, Log> {
         let mut of_buckets: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
         for sink in self.sections.sinks.by_name.values() {

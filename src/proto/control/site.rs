@@ -15,13 +15,11 @@ use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
 
 impl State {
-    #[must_use]
     pub fn site_link(&self) -> Option<&Link> {
         self.sections.site.link.as_ref()
     }
 
     /// The invite for a second site, unless it has expired or its maker has lost access.
-    #[must_use]
     pub fn open_site_invite(&self, now_ms: u64) -> Option<&Invite> {
         let invite = self.sections.site.invite.as_ref();
         invite.filter(|invite| now_ms < invite.expires_ms && !is_site_invite_revoked(self, now_ms))
@@ -111,7 +109,6 @@ impl State {
 
     /// Whether this site has objects that a restore has set back, and whose puts would reach the other site in `bucket`.
     /// Objects that number their puts would use the numbers from after the backup again.
-    #[must_use]
     pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
         let is_written_by_objects = |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
         // A restore of single buckets of objects leaves no other trace than the hold.
@@ -122,7 +119,6 @@ impl State {
     }
 
     /// The maps that these terms add to the link.
-    #[must_use]
     pub fn newly_linked_maps(&self, terms: &Terms, theirs: &BTreeMap<String, Definition>) -> Vec<String> {
         let is_new = |name: &&String| self.site_link().is_none_or(|link| !link.terms.buckets.contains(*name));
         let is_map = |name: &&String| {

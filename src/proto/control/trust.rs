@@ -76,7 +76,6 @@ pub trait Voucher {
 impl Step {
     pub const ALL: [Self; 4] = [Self::Prepare, Self::Switch, Self::Finish, Self::Cancel];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Prepare => "prepare",
@@ -86,12 +85,10 @@ impl Step {
         }
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|step| step.name() == name)
     }
 
-    #[must_use]
     pub fn is_last(self) -> bool {
         matches!(self, Self::Finish | Self::Cancel)
     }
@@ -145,19 +142,16 @@ impl State {
             .collect()
     }
 
-    #[must_use]
     pub fn unpinned(&self) -> Vec<String> {
         self.names_of_members(|node| !self.sections.trust.pins.contains_key(node))
     }
 
     /// The members that have yet to do the last step of a replacement.
-    #[must_use]
     pub fn behind_in_replacement(&self) -> Vec<String> {
         self.names_of_members(|node| self.sections.trust.replacement.as_ref().is_some_and(|it| !it.done.contains(node)))
     }
 
     /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned member was removed.
-    #[must_use]
     pub fn needs_pin_of(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
@@ -165,7 +159,6 @@ impl State {
     }
 
     /// Whether a node with this authority may pass it on to a new machine.
-    #[must_use]
     pub fn may_admit_with(&self, authority: [u8; 32]) -> bool {
         self.sections.trust.replacement.as_ref().is_none_or(|it| it.step != Step::Switch || it.authority == authority)
     }

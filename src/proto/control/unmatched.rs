@@ -9,7 +9,6 @@ use crate::documents::routes;
 
 impl State {
     /// One sentence for each area that currently grants nothing.
-    #[must_use]
     pub fn warnings_of_token(&self, rights: &Rights) -> Vec<String> {
         let warning = |area: &Area| {
             let has_id = area.prefix.contains(fleet::ID);
@@ -21,7 +20,6 @@ impl State {
     }
 
     /// One sentence for each pattern that currently grants nothing.
-    #[must_use]
     pub fn warnings_of_fleet(&self, definition: &Definition) -> Vec<String> {
         let areas = definition.patterns().map(|pattern| pattern.area(fleet::ID));
         let mut warnings: Vec<String> =

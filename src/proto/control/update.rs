@@ -158,7 +158,6 @@ impl Update {
 
     /// Whether no machine will go back from this release any more. An outdated state never claims that wrongly, because
     /// it requires the rollout to name the release.
-    #[must_use]
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
             let is_way_back = release == if rollout.is_back { &rollout.release } else { &rollout.before };
@@ -169,7 +168,6 @@ impl Update {
 
 impl Rollout {
     /// Decides from the current state alone, so a machine that lost power at any step can continue.
-    #[must_use]
     pub fn next_action(&self, node: NodeId, members: &BTreeMap<NodeId, Member>, local: Local<'_>) -> Action {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
         // An operator may have installed a newer release by hand.
@@ -225,7 +223,6 @@ impl Rollout {
     }
 
     /// The release that a machine which runs `running` may go back to.
-    #[must_use]
     pub fn previous(&self, running: &str) -> Option<&str> {
         let (newer, older) = if self.is_back { (&self.before, &self.release) } else { (&self.release, &self.before) };
         (self.stage != Stage::Finished && running == newer).then_some(older)
@@ -240,7 +237,6 @@ impl Rollout {
     }
 
     /// The first machine that is not updated, once all are ready or updated.
-    #[must_use]
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let there = || members.iter().filter(|(_, member)| member.state != MemberState::Removed).map(|(node, _)| *node);
         let is_updated = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
@@ -259,7 +255,6 @@ impl Rollout {
         (self.is_back, self.begun_ms, self.stage) = (true, at_ms, Stage::Going);
     }
 
-    #[must_use]
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
         let mut there = members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         there.all(|(node, _)| matches!(self.machines.get(node), Some(Progress::Updated { .. })))
@@ -268,7 +263,6 @@ impl Rollout {
 
 impl State {
     /// The release whose formats may be written, because all machines read them even after a rollback.
-    #[must_use]
     pub fn agreed_release(&self) -> &str {
         let members = self.members.values().filter(|member| member.state != MemberState::Removed);
         let all = members.map(|member| member.release.as_str()).chain(self.update.open_releases());

@@ -42,14 +42,12 @@ pub enum Change {
 }
 
 /// Whether these nodes are a majority of every set.
-#[must_use]
 pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> bool {
     voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
 }
 
 /// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says how long each member
 /// has been down, as `leader` sees it.
-#[must_use]
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
     down_ms: &BTreeMap<NodeId, u64>,

@@ -220,7 +220,6 @@ impl CodeSet {
         Self(self.0 | Self::IMPAIRED)
     }
 
-    #[must_use]
     pub fn is_impaired(self) -> bool {
         self.0 & Self::IMPAIRED != 0
     }
@@ -459,19 +458,16 @@ impl Code {
         }
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         self.row().name
     }
 
     /// A phrase to follow the node's name.
-    #[must_use]
     pub fn says(self) -> &'static str {
         self.row().says
     }
 
     /// One sentence without a full stop, about the named machine or the whole cluster.
-    #[must_use]
     pub fn summary(self, name: Option<&str>) -> String {
         match (self, name) {
             (Self::MemberVanished, Some(name)) => format!("{name} is down"),
@@ -489,7 +485,6 @@ impl Code {
     }
 
     /// Whether it concerns how the cluster is used, not a fault of a machine. Only its cause names the token, bucket or job.
-    #[must_use]
     pub fn is_of_use(self) -> bool {
         matches!(
             self,
@@ -513,7 +508,6 @@ impl Code {
     }
 
     /// Whether machines that raise it together usually have one cause, outside all of them.
-    #[must_use]
     pub fn is_shared(self) -> bool {
         (self.is_of_use() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
             || matches!(
@@ -527,7 +521,6 @@ impl Code {
             )
     }
 
-    #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         CODES.into_iter().find(|code| code.name() == name)
     }
@@ -537,19 +530,16 @@ impl Code {
         1 << self.row().bit
     }
 
-    #[must_use]
     pub fn severity(self) -> Severity {
         self.row().severity
     }
 
     /// A finding that was already measured over time is raised at once. A yes-or-no condition is cleared at once.
-    #[must_use]
     pub fn patience(self) -> Patience {
         self.row().patience
     }
 
     /// Its possible causes, the likeliest first.
-    #[must_use]
     pub fn follows_from(self) -> &'static [Self] {
         self.row().follows_from
     }
@@ -568,7 +558,6 @@ impl Serialize for Code {
 }
 
 impl Severity {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Critical => "critical",

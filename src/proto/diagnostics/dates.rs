@@ -10,19 +10,16 @@ const EARLIEST_MS: u64 = 1_767_225_600_000;
 pub const AHEAD_MS_MAX: u64 = 2 * LOG_AHEAD_MS_MAX;
 
 /// Whether a clock that shows this date is certainly behind.
-#[must_use]
 pub fn is_too_early(at_ms: u64) -> bool {
     at_ms < EARLIEST_MS
 }
 
 /// The latest date that a right clock can have written. None if this clock is behind: all real dates would lie after it.
-#[must_use]
 pub fn latest_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }
 
 /// Whether the date comes from a clock that was ahead.
-#[must_use]
 pub fn is_future(at_ms: u64, now_ms: u64) -> bool {
     latest_ms(now_ms).is_some_and(|latest_ms| at_ms > latest_ms)
 }

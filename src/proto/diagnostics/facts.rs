@@ -31,14 +31,12 @@ pub struct AlarmFacts {
 
 impl AlarmFacts {
     /// Facts that hold only the digest of this cause text.
-    #[must_use]
     pub fn from_cause(cause: &str) -> Self {
         let letters: String = cause.matches(char::is_alphabetic).collect();
         let [a, b, c, d, ..] = checksum::sha256_16(&[letters.as_bytes()]);
         Self { digest: Some(u32::from_le_bytes([a, b, c, d])), ..Self::default() }
     }
 
-    #[must_use]
     pub fn first_resource_name(&self, kind: ResourceKind) -> Option<&str> {
         self.resources.iter().find(|resource| resource.kind == kind).map(|resource| resource.name.as_str())
     }

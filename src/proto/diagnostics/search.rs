@@ -56,7 +56,6 @@ pub enum Level {
 impl Level {
     pub const ALL: [Self; 5] = [Self::Error, Self::Warn, Self::Info, Self::Debug, Self::Trace];
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -67,13 +66,11 @@ impl Level {
         }
     }
 
-    #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
 
     /// 0 for an error, and so on.
-    #[must_use]
     pub fn number(self) -> u8 {
         match self {
             Self::Error => 0,
@@ -85,7 +82,6 @@ impl Level {
     }
 
     /// The priority in `journald` and `syslog`.
-    #[must_use]
     pub fn syslog(self) -> u8 {
         match self {
             Self::Error => 3,
@@ -112,13 +108,11 @@ pub struct Key {
 
 impl Key {
     /// Sorts before all lines with this stamp.
-    #[must_use]
     pub fn at(stamp: Stamp) -> Self {
         Self { stamp, node: NodeId(0), n: 0 }
     }
 
     /// Reads a cursor: `STAMP.NODE.NUMBER`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.');
         let stamp = Stamp::parse(parts.next()?)?;

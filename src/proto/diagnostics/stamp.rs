@@ -15,19 +15,16 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// The first stamp of a millisecond.
-    #[must_use]
     pub fn of_ms(wall_ms: u64) -> Self {
         Self(wall_ms.min((1 << 48) - 1) << 16)
     }
 
     /// The last stamp of a millisecond.
-    #[must_use]
     pub fn end_of_ms(wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0 | 0xffff)
     }
 
     /// Milliseconds since 1970.
-    #[must_use]
     pub fn ms(self) -> u64 {
         self.0 >> 16
     }
@@ -51,7 +48,6 @@ impl Stamp {
         if heard.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) { self } else { self.max(heard) }
     }
 
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let digits =
             text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));

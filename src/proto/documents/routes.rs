@@ -83,14 +83,12 @@ impl Table {
     }
 
     /// The stored form has one rule a line, so that a diff shows rules.
-    #[must_use]
     pub fn text(&self) -> String {
         let lines: Vec<String> = self.rules.iter().filter_map(|rule| serde_json::to_string(rule).ok()).collect();
         format!("{{\"rules\":[\n{}\n]}}\n", lines.join(",\n"))
     }
 
     /// The rule for a decoded path, with its number from 1.
-    #[must_use]
     pub fn find(&self, path: &[u8]) -> Option<(usize, &Rule)> {
         let by_prefix = || self.lengths.range(..=path.len()).rev().find_map(|len| self.prefixes.get(path.get(..*len)?));
         let at = *self.exact.get(path).or_else(by_prefix)?;
@@ -105,7 +103,6 @@ fn escaped(path: &[u8], at: usize) -> Option<u8> {
 }
 
 /// A path as rules match it. A `%` that begins no escape stays.
-#[must_use]
 pub fn decoded(sent: &str) -> Vec<u8> {
     let mut path = Vec::with_capacity(sent.len());
     let mut at = 0;
@@ -149,7 +146,6 @@ impl Rule {
     }
 
     /// Its bucket or server, for support. The rest of a URL may hold a secret.
-    #[must_use]
     pub fn public_target(&self) -> String {
         if let Some(bucket) = self.bucket() {
             return format!("bucket `{bucket}`");
@@ -160,13 +156,11 @@ impl Rule {
     }
 
     /// The bucket that it reads from.
-    #[must_use]
     pub fn bucket(&self) -> Option<&str> {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
     /// The target of a path as it was sent. `None` for a path that would escape the rule's URL.
-    #[must_use]
     pub fn target(&self, sent: &str) -> Option<Target> {
         let path = &decoded(sent);
         if let Some(area) = self.to.strip_prefix("bucket:") {

@@ -43,7 +43,6 @@ impl<'a> HubAddress<'a> {
 }
 
 /// Whether a name can stand in a URL's path as it is, as a single segment.
-#[must_use]
 pub fn is_plain_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))

@@ -21,12 +21,10 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    #[must_use]
     pub fn new(now_ms: u64) -> Self {
         Self { begun_ms: now_ms, last_ms: None, failures: 0 }
     }
 
-    #[must_use]
     pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
         let (since_ms, delay_ms) = match (self.last_ms, self.failures) {
             (None, _) => (self.begun_ms, pace.first_ms),
@@ -36,7 +34,6 @@ impl Schedule {
         now_ms >= since_ms + delay_ms.min(pace.every_ms)
     }
 
-    #[must_use]
     pub fn is_failing(&self) -> bool {
         self.failures > 0
     }

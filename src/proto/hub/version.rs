@@ -15,13 +15,11 @@ struct Key {
     label: String,
 }
 
-#[must_use]
 pub fn has_order(version: &str) -> bool {
     key(version).is_some()
 }
 
 /// False if either has no order.
-#[must_use]
 pub fn is_higher(version: &str, than: &str) -> bool {
     key(version).zip(key(than)).is_some_and(|(version, than)| version > than)
 }

@@ -22,7 +22,6 @@ pub struct Window {
 }
 
 impl Window {
-    #[must_use]
     pub fn is_open_at(&self, now_ms: u64) -> bool {
         let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
         let Some(now) = now.map(|now| self.zone.to_datetime(now)) else { return false };

@@ -34,13 +34,11 @@ pub struct Schedule<Dir = PathBuf> {
 
 impl<Dir> Schedule<Dir> {
     /// `turn` is the node's position and the number of nodes. `newest_ms` is the time of its last backup.
-    #[must_use]
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
         newest_ms < self.last_turn_ms(now_ms, turn)
     }
 
     /// The time of the node's next backup; `now_ms` if one is due.
-    #[must_use]
     pub fn next_ms(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> u64 {
         if self.is_due(newest_ms, now_ms, turn) { now_ms } else { self.last_turn_ms(now_ms, turn) + millis(self.every) }
     }
@@ -58,7 +56,6 @@ impl<Dir> Schedule<Dir> {
 
     /// The times of the backups that `new` displaces. It never displaces a later backup, and an empty backup displaces
     /// only empty ones.
-    #[must_use]
     pub fn pushed_out(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
         saved.retain(|old| old.at_ms < new.at_ms);
         let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
@@ -71,25 +68,21 @@ impl<Dir> Schedule<Dir> {
     }
 
     /// Whether a backup was missed since the last good one. Half an interval is allowed for the backup itself.
-    #[must_use]
     pub fn is_too_old(&self, good_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(good_ms) > 2 * millis(self.every) + millis(self.every) / 2
     }
 }
 
 /// `ringfort-n1-1766232000000.backup.gz`: the node and the start time.
-#[must_use]
 pub fn name_of(node: &str, at_ms: u64) -> String {
     format!("ringfort-{node}-{at_ms}{ENDING}")
 }
 
-#[must_use]
 pub fn plain_name(name: &str) -> &str {
     name.strip_suffix(ENCRYPTED).unwrap_or(name)
 }
 
 /// The start time in a file name; `None` if the file is no backup.
-#[must_use]
 pub fn time_of(name: &str) -> Option<u64> {
     plain_name(name).strip_prefix("ringfort-")?.strip_suffix(ENDING)?.rsplit('-').next()?.parse().ok()
 }

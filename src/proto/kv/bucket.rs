@@ -28,12 +28,10 @@ pub enum Kind {
 }
 
 impl Kind {
-    #[must_use]
     pub fn is_strong(self) -> bool {
         matches!(self, Self::Strong | Self::Register | Self::File | Self::Queue)
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Siblings => "siblings",
@@ -63,13 +61,11 @@ pub enum PartitionBy {
 }
 
 impl PartitionBy {
-    #[must_use]
     pub fn of(bucket: BucketId) -> Self {
         if bucket.0 & PREFIX_BIT == 0 { Self::Key } else { Self::Prefix }
     }
 
     /// The id of the bucket with this number.
-    #[must_use]
     pub fn id(self, number: u32) -> BucketId {
         match self {
             Self::Key => BucketId(number),
@@ -77,12 +73,10 @@ impl PartitionBy {
         }
     }
 
-    #[must_use]
     pub fn is_key(&self) -> bool {
         *self == Self::Key
     }
 
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Key => "key",
@@ -91,7 +85,6 @@ impl PartitionBy {
     }
 
     /// Why a bucket of this kind cannot be partitioned so.
-    #[must_use]
     pub fn why_not(self, kind: Kind) -> Option<&'static str> {
         (self == Self::Prefix && matches!(kind, Kind::Register | Kind::File | Kind::Queue))
             .then_some("only a bucket of kind `lww`, `siblings`, `map` or `strong` can be partitioned by prefix")
@@ -99,7 +92,6 @@ impl PartitionBy {
 }
 
 /// An id without its flags. Later buckets have higher numbers.
-#[must_use]
 pub fn number_of(bucket: BucketId) -> u32 {
     bucket.0 & !(LOG_BIT | PREFIX_BIT | PLACED_BIT)
 }
@@ -190,13 +182,11 @@ impl Definition {
     }
 
     /// Whether this is the default definition.
-    #[must_use]
     pub fn is_usual(&self) -> bool {
         *self == Self::default()
     }
 
     /// Whether a read may miss an acked write (`R + W <= N`). The console and the receipt show this.
-    #[must_use]
     pub fn is_weak(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }

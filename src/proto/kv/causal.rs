@@ -51,18 +51,15 @@ impl Clone for VersionVector {
 }
 
 impl VersionVector {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    #[must_use]
     pub fn counter(&self, actor: Actor) -> u64 {
         let found = self.0.binary_search_by_key(&actor, |(actor, _)| *actor);
         found.ok().and_then(|at| self.0.get(at)).map_or(0, |(_, counter)| *counter)
     }
 
-    #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.counter(dot.actor) >= dot.counter
     }
@@ -102,18 +99,15 @@ pub struct Context {
 }
 
 impl Context {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    #[must_use]
     pub fn covers(&self, dot: Dot) -> bool {
         self.runs.covers(dot) || self.apart.binary_search(&dot).is_ok()
     }
 
     /// The number of runs and single dots.
-    #[must_use]
     pub fn parts(&self) -> usize {
         self.runs.0.len() + self.apart.len()
     }
@@ -125,13 +119,11 @@ impl Context {
     }
 
     /// The last write in the run of an actor.
-    #[must_use]
     pub fn run_of(&self, actor: Actor) -> Dot {
         Dot { actor, counter: self.runs.counter(actor) }
     }
 
     /// The sum of its runs. It is higher for a context that includes another.
-    #[must_use]
     pub fn writes(&self) -> u64 {
         self.runs.0.iter().fold(0, |sum, (_, counter)| sum.saturating_add(*counter))
     }
@@ -155,14 +147,12 @@ impl Context {
 
     /// Whether this context covers all that `other` covers. Only a run can include a run, because single dots may have
     /// gaps.
-    #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         let run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
         other.apart.iter().all(|dot| self.covers(*dot)) && other.runs.0.iter().all(run)
     }
 
     /// Keeps the runs, and replaces the single dots by `dots`.
-    #[must_use]
     pub fn narrowed(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
         let mut narrow = Self { runs: self.runs.clone(), apart: Vec::new() };
         for dot in dots {
@@ -172,7 +162,6 @@ impl Context {
     }
 
     /// Checks this type's invariants on a decoded context.
-    #[must_use]
     pub fn is_canonical(&self) -> bool {
         let sorted = self.apart.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
         self.runs.is_canonical() && sorted && self.apart.iter().all(|dot| dot.counter > 0 && !self.runs.covers(*dot))

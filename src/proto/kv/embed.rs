@@ -22,7 +22,6 @@ pub enum Json<'b> {
 }
 
 impl<'b> Json<'b> {
-    #[must_use]
     pub fn of(body: &'b [u8]) -> Self {
         match serde_json::from_slice::<&RawValue>(body) {
             Ok(json) if is_plain(body) || is_portable(json.get()) => Self::Portable(json),
@@ -31,7 +30,6 @@ impl<'b> Json<'b> {
         }
     }
 
-    #[must_use]
     pub fn portable(self) -> Option<&'b RawValue> {
         if let Self::Portable(json) = self { Some(json) } else { None }
     }
@@ -43,7 +41,6 @@ pub fn even_null<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Box
 }
 
 /// Replaces line ends by spaces. Valid JSON has them only between tokens.
-#[must_use]
 pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }

@@ -63,7 +63,6 @@ pub struct Forward {
 
 impl Forward {
     /// `owners` is in order of preference.
-    #[must_use]
     pub fn new(owners: Vec<NodeId>, now_ms: u64, deadline_ms: u64) -> Self {
         let mut forward = Self {
             owners,
@@ -139,7 +138,6 @@ impl Forward {
         self.todo.take()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         (!self.over).then_some(if self.is_once { self.deadline_ms } else { self.next_at_ms })
     }

@@ -50,7 +50,6 @@ pub enum Type {
 }
 
 impl Type {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Text => "text",
@@ -61,7 +60,6 @@ impl Type {
 
     /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type needs a number and
     /// the text is not one.
-    #[must_use]
     pub fn value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
@@ -71,7 +69,6 @@ impl Type {
     }
 
     /// The same for a stored JSON string.
-    #[must_use]
     pub fn value_of_text(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text | Self::Number => self.value(text),
@@ -112,13 +109,11 @@ pub struct Index {
 }
 
 impl Index {
-    #[must_use]
     pub fn new(bucket: BucketId, definition: &Definition) -> Self {
         Self { bucket, path: pointer::of_field(&definition.field).unwrap_or_default(), of_type: definition.of_type }
     }
 
     /// The prefix of all its rows. Never 0.
-    #[must_use]
     pub fn id(&self) -> u64 {
         checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
@@ -148,7 +143,6 @@ impl Index {
     }
 
     /// The rows of a key. They do not depend on a clock: a query leaves out what has expired.
-    #[must_use]
     pub fn positions(&self, key: &[u8], object: &Object) -> BTreeSet<Vec<u8>> {
         self.values(object, 0).iter().map(|value| position(value, key)).collect()
     }
@@ -169,19 +163,16 @@ fn position(value: &[u8], key: &[u8]) -> Vec<u8> {
     position
 }
 
-#[must_use]
 pub fn key_of(position: &[u8]) -> Option<&[u8]> {
     position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
 }
 
 /// In an index of numbers.
-#[must_use]
 pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
     position(&number(&time_ms.to_string()).unwrap_or_default(), key)
 }
 
 /// Reverses [`position_of_time`].
-#[must_use]
 pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
     let mut term = position.iter().copied();
     let mut bits = 0;
@@ -234,7 +225,6 @@ impl Selection {
     }
 
     /// Includes the position of every hit.
-    #[must_use]
     pub fn span(&self, way: Way) -> Span {
         let starts = [self.equals.as_ref().map(|it| position(it, &self.prefix)), self.starts.as_deref().map(term)];
         let before = self.before.as_ref().and_then(|value| {
@@ -247,7 +237,6 @@ impl Selection {
     }
 
     /// Checks a candidate against the key's object. A key with several matching values is a hit only at the first.
-    #[must_use]
     pub fn is_hit(&self, index: &Index, candidate: &[u8], object: &Object, way: Way, now_ms: u64) -> bool {
         let values = index.values(object, now_ms);
         let mut fitting = values.iter().filter(|value| self.matches(value));
@@ -277,7 +266,6 @@ pub struct Candidates {
 
 impl Candidates {
     /// Joins the candidates of all owners, up to the position that every owner has reached.
-    #[must_use]
     pub fn join(all: Vec<Self>, way: Way) -> Self {
         let reached = all.iter().filter_map(|one| one.reached.clone());
         let reached = reached.reduce(|one, other| if way.is_before(&other.0, &one.0) { other } else { one });

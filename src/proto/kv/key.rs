@@ -35,12 +35,10 @@ impl Key {
         }
     }
 
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    #[must_use]
     pub fn as_text(&self) -> Option<&str> {
         std::str::from_utf8(&self.0).ok()
     }
@@ -56,7 +54,6 @@ pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
 }
 
 /// Whether the cluster keeps this bucket for itself. No request can name it.
-#[must_use]
 pub fn is_internal_bucket(name: &str) -> bool {
     name.starts_with('~')
 }
@@ -75,13 +72,11 @@ impl Clone for IndexKey {
 pub const INDEX_KEY_PREFIX_BYTES: usize = 5;
 
 impl IndexKey {
-    #[must_use]
     pub fn new(bucket: BucketId, key: &Key) -> Self {
         Self::in_partition(ring::partition_of(bucket, key.as_bytes()), bucket, key.as_bytes())
     }
 
     /// A range bound within one partition. `key` may be empty.
-    #[must_use]
     pub fn in_partition(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Self {
         let mut bytes = SmallVec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
         bytes.push(partition.0);
@@ -91,7 +86,6 @@ impl IndexKey {
     }
 
     /// Validates bytes from disk. `None` if the length is wrong or the key does not hash to the partition.
-    #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (prefix, key) = bytes.split_first_chunk::<INDEX_KEY_PREFIX_BYTES>()?;
         let [partition, b0, b1, b2, b3] = *prefix;
@@ -102,34 +96,28 @@ impl IndexKey {
 
     /// Takes already validated bytes from one of this node's records. Hashing them again would double the cost of using
     /// them.
-    #[must_use]
     pub fn of_record(bytes: &[u8]) -> Self {
         Self(SmallVec::from(bytes))
     }
 
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    #[must_use]
     pub fn partition(&self) -> PartitionId {
         PartitionId(self.0.first().copied().unwrap_or_default())
     }
 
-    #[must_use]
     pub fn bucket(&self) -> BucketId {
         Self::bucket_of(&self.0)
     }
 
     /// The bucket in the bytes of an index key.
-    #[must_use]
     pub fn bucket_of(key: &[u8]) -> BucketId {
         let bytes = key.get(1..INDEX_KEY_PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
         BucketId(u32::from_be_bytes(bytes))
     }
 
-    #[must_use]
     pub fn user_key(&self) -> &[u8] {
         self.0.get(INDEX_KEY_PREFIX_BYTES..).unwrap_or_default()
     }

@@ -96,7 +96,6 @@ fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling 
 }
 
 /// The latest write in a record; none for an object of another kind.
-#[must_use]
 pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
     let [_, items] = object.siblings.as_slice() else { return None };
     (items.expires_ms == Some(0) && items.content != Content::Tombstone).then_some((items.stamp, items.dot))
@@ -198,13 +197,11 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
 }
 
 /// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which counts as no read.
-#[must_use]
 pub fn client_context(object: &Object) -> Context {
     Record::of(object).unwrap_or_default().root.context_within(&object.context)
 }
 
 /// Validates a record from another cluster.
-#[must_use]
 pub fn is_sound(object: &Object) -> bool {
     let Some((record, top)) = Record::of(object).zip(top(object)) else { return false };
     let json = record.root.json();
@@ -215,7 +212,6 @@ pub fn is_sound(object: &Object) -> bool {
 }
 
 /// The record for a site below format level 4, which cannot read the notes of [`KeyedAdds`].
-#[must_use]
 pub fn without_notes(object: Object) -> Object {
     let Some((mut record, top)) = Record::of(&object).zip(top(&object)) else { return object };
     record.root.retain_adds(&|_| false, false);
@@ -223,7 +219,6 @@ pub fn without_notes(object: Object) -> Object {
 }
 
 /// Whether a record contains an integer that was set, and whether it contains an add.
-#[must_use]
 pub fn counter_parts(object: &Object) -> (bool, bool) {
     let mut parts = (false, false);
     Record::of(object).unwrap_or_default().root.visit(&mut |item| {
@@ -235,7 +230,6 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
 }
 
 /// Until when a deleted record remembers the counters that it has removed. None for any other object.
-#[must_use]
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
     top(object).filter(|_| object.siblings.first().is_some_and(|view| view.content == Content::Tombstone))?;
     let mut latest = None;
@@ -246,7 +240,6 @@ pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
 }
 
 /// The record as a sink delivers it. A record that includes another has a higher version.
-#[must_use]
 pub fn version(object: &Object) -> Option<Sibling> {
     let view = object.siblings.first()?;
     let actor = Actor { node: NodeId(object.context.writes()), ..view.dot.actor };
@@ -305,7 +298,6 @@ fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
 }
 
 /// A record with its strong fields, as one value. A merged field of the same name, from a second site, is left out.
-#[must_use]
 pub fn joined(merged: Option<&Object>, strong: Option<&Object>, names: &BTreeSet<String>, now_ms: u64) -> Object {
     let [one, other] = [merged, strong].map(|part| body_of(part?, now_ms));
     let mut fields = fields_of(one);
@@ -317,7 +309,6 @@ pub fn joined(merged: Option<&Object>, strong: Option<&Object>, names: &BTreeSet
 }
 
 /// Takes the strong fields out of a JSON object, as a patch that sets them.
-#[must_use]
 pub fn split(json: &str, names: &BTreeSet<String>) -> (String, Patch) {
     let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) =
         fields_of(Some(json.as_bytes())).into_iter().partition(|(name, _)| names.contains(name));

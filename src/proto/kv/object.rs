@@ -37,7 +37,6 @@ pub struct Stamp(pub u64);
 
 impl Stamp {
     /// A stamp above both the wall clock and one already seen, so that it never contradicts causality.
-    #[must_use]
     pub fn after(wall_ms: u64, seen: Option<Self>) -> Self {
         let wall = Self(wall_ms << 16);
         seen.map_or(wall, |seen| wall.max(Self(seen.0.saturating_add(1))))
@@ -104,7 +103,6 @@ pub struct Object {
 
 impl Sibling {
     /// The value with its content type, unless deleted or expired at `now_ms`.
-    #[must_use]
     pub fn live(&self, now_ms: u64) -> Option<(&str, &Blob)> {
         match &self.content {
             Content::Value { content_type, body } if self.expires_ms.is_none_or(|at| now_ms < at) => {
@@ -115,7 +113,6 @@ impl Sibling {
     }
 
     /// The value's `Content-Encoding`, or empty.
-    #[must_use]
     pub fn coding(&self) -> &str {
         match &self.content {
             Content::Value { content_type, .. } => coding::split(content_type).1,
@@ -124,7 +121,6 @@ impl Sibling {
     }
 
     /// When it was written, by the cluster's time.
-    #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.stamp.0 >> 16
     }
@@ -137,7 +133,6 @@ impl Object {
     }
 
     /// The total bytes of the readable values, and the time of the latest.
-    #[must_use]
     pub fn size_and_time(&self, now_ms: u64) -> (u64, u64) {
         let values =
             self.siblings.iter().filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
@@ -145,7 +140,6 @@ impl Object {
     }
 
     /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
-    #[must_use]
     pub fn etag(&self, now_ms: u64) -> String {
         let mut bytes = SmallVec::<u8, 24>::with_capacity(self.siblings.len() * 24);
         for Sibling { dot, .. } in self.live(now_ms) {
@@ -168,21 +162,18 @@ impl Object {
     }
 
     /// The highest stamp and its dot: the winner in an `lww` bucket.
-    #[must_use]
     pub fn top(&self) -> Option<(Stamp, Dot)> {
         self.siblings.iter().map(|sibling| (sibling.stamp, sibling.dot)).max()
     }
 
     /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp of its deletion only
     /// among its operations.
-    #[must_use]
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings.iter().map(|sibling| sibling.stamp).chain(self.ops.iter().map(|op| op.stamp)).max()
     }
 
     /// A hash that compares two copies of a key. It covers the context and the values, but not the remembered
     /// operations.
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let values: SmallVec<_, 3> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
         let covered = (&self.context, values);
@@ -195,13 +186,11 @@ impl Object {
     }
 
     /// The stored form. Its checksum also covers `key`.
-    #[must_use]
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
         codec::seal_about(VERSION, key.as_bytes(), self, self.approx_size())
     }
 
     /// A generous estimate of its size in memory and on disk.
-    #[must_use]
     pub fn approx_size(&self) -> usize {
         let values = self.siblings.iter().map(|sibling| match &sibling.content {
             Content::Value { body, content_type } => body.0.len() + content_type.len(),
@@ -233,7 +222,6 @@ pub enum Action {
 }
 
 impl Action {
-    #[must_use]
     pub fn ttl_ms(&self) -> Option<u64> {
         match self {
             Self::Put { ttl_ms, .. } | Self::Patch(Patch { ttl_ms, .. }) => *ttl_ms,
@@ -336,14 +324,12 @@ pub struct Memory {
 impl Memory {
     /// Whether the operation has not expired. An expiry beyond the longest possible one came from a clock that was far
     /// ahead.
-    #[must_use]
     pub fn is_fresh(self, seen: &SeenOp) -> bool {
         let most = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));
         self.now_ms < seen.until_ms && seen.until_ms <= most
     }
 
     /// Whether an operation must not be applied again.
-    #[must_use]
     pub fn holds(self, seen: &SeenOp) -> bool {
         self.just_begun || self.is_fresh(seen)
     }

@@ -15,14 +15,12 @@ pub fn of_field(field: &str) -> Result<Vec<String>, String> {
     Ok(pointer.split('/').map(|name| name.replace("~1", "/").replace("~0", "~")).collect())
 }
 
-#[must_use]
 pub fn join(path: &[String]) -> String {
     path.iter().flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")]).collect()
 }
 
 /// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree, because it runs on each
 /// write.
-#[must_use]
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     let json = std::str::from_utf8(json).ok()?.trim_start_matches('\u{feff}');
     path.iter().try_fold(json, |json, name| {

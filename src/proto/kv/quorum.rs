@@ -23,20 +23,17 @@ pub struct Quorum {
 
 impl Quorum {
     /// `less` lowers the requirement. Only mutants use it.
-    #[must_use]
     pub fn is_met(&self, by: &[NodeId], less: usize) -> bool {
         self.owners.iter().filter(|owner| by.contains(owner)).count() + less >= self.need
     }
 
     /// Whether enough owners remain without these.
-    #[must_use]
     pub fn can_be_met(&self, without: &[NodeId]) -> bool {
         self.owners.iter().filter(|owner| !without.contains(owner)).count() >= self.need
     }
 }
 
 /// The distinct owners of all rules, in order.
-#[must_use]
 pub fn owners_of(rules: &[Quorum]) -> Owners {
     let mut owners = Owners::new();
     for owner in rules.iter().flat_map(|rule| &rule.owners) {

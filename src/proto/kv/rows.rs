@@ -32,7 +32,6 @@ pub enum Way {
 }
 
 impl Way {
-    #[must_use]
     pub fn is_before(self, one: &[u8], other: &[u8]) -> bool {
         match self {
             Self::Forward => one < other,
@@ -42,7 +41,6 @@ impl Way {
 }
 
 /// The first key after all keys with this prefix; `None` if there is none.
-#[must_use]
 pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -55,7 +53,6 @@ pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The last key that sorts before this one; empty where there is none.
-#[must_use]
 pub fn key_before(key: &[u8]) -> Vec<u8> {
     let Some((last, start)) = key.split_last().filter(|_| key.len() <= KEY_BYTES_MAX) else {
         return key.iter().take(KEY_BYTES_MAX).copied().collect();
@@ -107,7 +104,6 @@ impl Partitions {
         }
     }
 
-    #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
         let (at, bit) = Self::word(partition);
         self.0.get(at).is_some_and(|word| word & bit != 0)
@@ -122,12 +118,10 @@ impl Partitions {
         self
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0 == [0; 4]
     }
@@ -180,7 +174,6 @@ enum Held {
 }
 
 impl Row {
-    #[must_use]
     pub fn of(entry: &Entry, depth: Depth) -> Self {
         let held = match depth {
             Depth::Brief => Held::Brief {
@@ -193,7 +186,6 @@ impl Row {
     }
 
     /// `None` if the row is invalid.
-    #[must_use]
     pub fn open(self, bucket: BucketId) -> Option<Entry> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
@@ -230,7 +222,6 @@ const DOT_BYTES: usize = 32;
 
 impl Entry {
     /// Keeps only what is needed to merge the object and to list it.
-    #[must_use]
     pub fn brief(key: IndexKey, mut object: Object, kind: Kind) -> Self {
         let mut sizes = Vec::with_capacity(object.siblings.len());
         for sibling in &mut object.siblings {
@@ -255,18 +246,15 @@ impl Entry {
         Self { key, object, sizes, is_doubtful: false }
     }
 
-    #[must_use]
     pub fn whole(key: IndexKey, object: Object) -> Self {
         Self { key, object, sizes: Vec::new(), is_doubtful: false }
     }
 
-    #[must_use]
     pub fn key(&self) -> &[u8] {
         self.key.user_key()
     }
 
     /// An upper bound on its bytes on the wire.
-    #[must_use]
     pub fn weight(&self) -> usize {
         let of_value = |content: &Content| match content {
             Content::Value { content_type, body } => content_type.len() + body.0.len(),
@@ -279,7 +267,6 @@ impl Entry {
     }
 
     /// The total bytes of the readable values and the time of the latest; `None` if there is no such value.
-    #[must_use]
     pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut live = None;
         for sibling in &self.object.siblings {
@@ -393,7 +380,6 @@ struct Stream {
 
 impl Merging {
     /// Starts after the key `after`.
-    #[must_use]
     pub fn new(plan: BTreeMap<NodeId, Partitions>, way: Way, kind: Kind, after: &[u8]) -> Self {
         let stream = |partitions| Stream { partitions, ready: VecDeque::new(), after: after.to_vec(), more: true };
         Self { way, kind, streams: plan.into_iter().map(|(node, these)| (node, stream(these))).collect() }

@@ -32,7 +32,6 @@ pub struct Rules {
 }
 
 impl Rules {
-    #[must_use]
     pub fn owners(&self) -> Owners {
         owners_of(&self.writes)
     }
@@ -42,7 +41,6 @@ impl Rules {
     }
 
     /// Whether these are enough for a first round.
-    #[must_use]
     pub fn can_read(&self, by: &[NodeId]) -> bool {
         self.can_accept(by) && self.reads.is_met(by, 0)
     }

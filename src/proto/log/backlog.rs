@@ -109,7 +109,6 @@ impl Backlog {
         }
     }
 
-    #[must_use]
     pub fn knows(&self, log: BucketId) -> bool {
         self.logs.contains_key(&log)
     }
@@ -249,14 +248,12 @@ impl Backlog {
     }
 
     /// Whether this node has to send this entry.
-    #[must_use]
     pub fn is_waiting(&self, (feed, EntryId { segment, number }): Item) -> bool {
         let is_held = self.shelves.get(&segment).is_some_and(|shelf| shelf.held.contains(number));
         is_held && self.leads(segment) && !self.ledger.waiting(feed, segment, &Tally::from_iter([number])).is_empty()
     }
 
     /// The entries of a lease. None if it is not known.
-    #[must_use]
     pub fn leased(&self, sink: &str, id: u64) -> Option<&[Item]> {
         Some(&self.leases.get(sink)?.get(&id)?.items)
     }
@@ -329,13 +326,11 @@ impl Backlog {
     }
 
     /// Bytes of each log.
-    #[must_use]
     pub fn bytes(&self) -> &BTreeMap<BucketId, u64> {
         &self.bytes
     }
 
     /// Bytes of the entries that were logged from this hour on.
-    #[must_use]
     pub fn bytes_since(&self, hour: u64) -> u64 {
         self.shelves.iter().rev().take_while(|(it, _)| it.hour >= hour).map(|(_, shelf)| shelf.bytes).sum()
     }
@@ -375,7 +370,6 @@ impl Backlog {
         })
     }
 
-    #[must_use]
     pub fn count(&self, feed: SinkId, log: BucketId) -> Count {
         let mut count = Count::default();
         let nothing = Progress::default();

@@ -31,41 +31,35 @@ pub struct Change {
 
 impl Change {
     /// A write to a map. It has no value, because a sink reads the record when it delivers.
-    #[must_use]
     pub fn of_record(key: Blob, (stamp, dot): (Stamp, Dot), cause: Cause, logged_ms: u64) -> Self {
         let version = Sibling { dot, stamp, expires_ms: None, content: Content::Tombstone };
         Self { key, version, replaces: Vec::new(), cause, logged_ms }
     }
 
     /// A version of a strong key. A retry makes no second version there, so the version stands for the operation.
-    #[must_use]
     pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
         let op = xxhash_rust::xxh3::xxh3_128(&postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default());
         Self { key: Blob(key.to_vec().into()), version, replaces: Vec::new(), cause: Cause::Write(OpId(op)), logged_ms }
     }
 
     /// The size of its key and value.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.0.len() + if let Content::Value { body, .. } = &self.version.content { body.0.len() } else { 0 }
     }
 
     /// Without a checksum: the object around it has one.
-    #[must_use]
     pub fn encode(&self) -> Blob {
         let mut bytes = Vec::with_capacity(160 + self.bytes());
         ringfort_base::codec::append(&mut bytes, &(VERSION, self));
         Blob(bytes.into())
     }
 
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes)
             .ok()
             .and_then(|(version, change): (u8, Self)| (version == VERSION).then_some(change))
     }
 
-    #[must_use]
     pub fn of(entry: &Object) -> Option<Self> {
         Self::decode(&entry.siblings.first()?.live(0)?.1.0)
     }

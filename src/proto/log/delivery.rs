@@ -21,7 +21,6 @@ pub enum Answer {
 }
 
 impl Answer {
-    #[must_use]
     pub fn of_status(status: u16) -> Self {
         match status {
             200..=299 => Self::Taken,
@@ -86,12 +85,10 @@ impl<E> Delivery<E> {
     }
 
     /// Whether the next batch is a part of a rejected one.
-    #[must_use]
     pub fn is_halving(&self) -> bool {
         !self.halves.is_empty()
     }
 
-    #[must_use]
     pub fn not_before_ms(&self) -> u64 {
         self.not_before_ms
     }
@@ -121,7 +118,6 @@ impl<E> Suspects<E> {
         self.due_ms = next_post_ms + SUSPECT_EVERY_MS;
     }
 
-    #[must_use]
     pub fn all(&self) -> &[E] {
         &self.entries
     }
@@ -132,7 +128,6 @@ impl<E> Suspects<E> {
     }
 
     /// Whether a suspect should be retried before the other entries.
-    #[must_use]
     pub fn is_due(&self, now_ms: u64) -> bool {
         !self.entries.is_empty() && now_ms >= self.due_ms
     }

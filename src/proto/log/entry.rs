@@ -38,13 +38,11 @@ pub struct Segment {
 }
 
 impl Segment {
-    #[must_use]
     pub fn at(bucket: BucketId, partition: PartitionId, wall_ms: u64) -> Self {
         Self { bucket, partition, hour: wall_ms / HOUR_MS }
     }
 
     /// The key of its progress.
-    #[must_use]
     pub fn index_key(self) -> IndexKey {
         self.index_key_of(PROGRESS, &[])
     }
@@ -64,7 +62,6 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    #[must_use]
     pub fn index_key(self) -> IndexKey {
         let Dot { actor, counter } = self.number;
         self.segment
@@ -72,7 +69,6 @@ impl EntryId {
     }
 
     /// Reverses `to_string`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (hour, rest) = text.split_once('.')?;
         let numbers: Option<Vec<u64>> = rest.split('.').map(|part| u64::from_str_radix(part, 16).ok()).collect();
@@ -106,7 +102,6 @@ pub enum Slot {
 }
 
 impl Slot {
-    #[must_use]
     pub fn of(bucket: BucketId, key: &[u8]) -> Option<Self> {
         let (&[sort, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
@@ -123,33 +118,28 @@ impl Slot {
     }
 }
 
-#[must_use]
 pub fn is_log(bucket: BucketId) -> bool {
     bucket.0 & LOG_BIT != 0
 }
 
 /// The prefix of all keys of one sort and hour.
-#[must_use]
 pub fn key_prefix(sort: u8, hour: u64) -> [u8; 5] {
     let [h0, h1, h2, h3] = u32::try_from(hour).unwrap_or(u32::MAX).to_be_bytes();
     [sort, h0, h1, h2, h3]
 }
 
 /// `2026-12-01T14`
-#[must_use]
 pub fn hour_text(hour: u64) -> String {
     let mut text = time::rfc3339(hour.saturating_mul(HOUR_MS));
     text.truncate(HOUR_LETTERS);
     text
 }
 
-#[must_use]
 pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
 /// What an id adds to the sum of its hour: the first four bytes of its SHA-256. Any database can add these up without overflow.
-#[must_use]
 pub fn weight(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
@@ -170,7 +160,6 @@ pub enum Addressees {
 
 impl Addressees {
     /// The number of a writer's `count`-th entry for them.
-    #[must_use]
     pub fn number(self, actor: Actor, count: u64) -> Dot {
         let series = match self {
             Self::UpTo(sink) => u64::from(sink.0) * 2,
@@ -179,14 +168,12 @@ impl Addressees {
         Dot { actor, counter: series << COUNT_BITS | count }
     }
 
-    #[must_use]
     pub fn of(number: Dot) -> Self {
         let series = number.counter >> COUNT_BITS;
         let sink = SinkId(u32::try_from(series / 2).unwrap_or(u32::MAX));
         if series.is_multiple_of(2) { Self::UpTo(sink) } else { Self::Only(sink) }
     }
 
-    #[must_use]
     pub fn include(self, sink: SinkId) -> bool {
         match self {
             Self::UpTo(newest) => sink <= newest,
@@ -204,7 +191,6 @@ pub struct Sinks {
 }
 
 impl Sinks {
-    #[must_use]
     pub fn new(newest: SinkId, present: BTreeSet<SinkId>) -> Self {
         Self { newest: Some(newest), present }
     }
@@ -224,13 +210,11 @@ impl Sinks {
     }
 
     /// The newest that is not removed.
-    #[must_use]
     pub fn last(&self) -> Option<SinkId> {
         self.present.last().copied()
     }
 
     /// The addressees of a new change; `None` if it needs no entry.
-    #[must_use]
     pub fn addressees(&self) -> Option<Addressees> {
         self.last().map(Addressees::UpTo)
     }

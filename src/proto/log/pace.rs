@@ -43,24 +43,20 @@ impl Pace {
     pub const CAUTIOUS: Self = Self::of(8);
 
     /// Clamps `entries_max` to its range.
-    #[must_use]
     pub const fn of(entries_max: usize) -> Self {
         let entries_max = if entries_max > ENTRIES_MAX { ENTRIES_MAX } else { entries_max };
         Self { entries_max: if entries_max == 0 { 1 } else { entries_max }, doublings: 0 }
     }
 
-    #[must_use]
     pub fn entries_max(self) -> usize {
         self.entries_max
     }
 
-    #[must_use]
     pub fn bytes_max(self) -> usize {
         BYTES_MAX * self.entries_max / ENTRIES_MAX
     }
 
     /// How long this batch may take.
-    #[must_use]
     pub fn deadline_ms(self, load: Load) -> u64 {
         let excess = load.bytes.saturating_sub(self.bytes_max()) as u64;
         let first_ms = DEADLINE_MS + excess * 1000 / BYTES_PER_S;

@@ -49,13 +49,11 @@ pub struct Progress {
 }
 
 impl Progress {
-    #[must_use]
     pub fn encode(&self) -> Blob {
         Blob(postcard::to_vec(&(VERSION, self)).unwrap_or_default().into())
     }
 
     /// The union of an object's siblings, including expired ones, which are still valid.
-    #[must_use]
     pub fn of(object: Option<&Object>) -> Self {
         let mut all = Self::default();
         for (_, body) in object.into_iter().flat_map(|object| &object.siblings).filter_map(|sibling| sibling.live(0)) {
@@ -89,7 +87,6 @@ impl Progress {
         }
     }
 
-    #[must_use]
     pub fn reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
         let of_another = || self.reasons.iter().find(|((of, _), _)| *of == sink).map(|(_, why)| why);
         self.reasons.get(&(sink, number)).or_else(of_another).map(String::as_str)
@@ -127,7 +124,6 @@ impl Progress {
     }
 
     /// The entries that a person may retry or drop. Those that wait for their retry are among them.
-    #[must_use]
     pub fn parked(&self, sink: SinkId) -> Tally {
         let mut parked = self.with(sink, Outcome::Parked);
         parked.merge(&self.parked_resent(sink));
@@ -150,14 +146,12 @@ impl Progress {
     }
 
     /// None while the entry has had no answer.
-    #[must_use]
     pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<Outcome> {
         let mut tallies = self.outcomes.range((sink, Outcome::Parked)..=(sink, Outcome::Delivered));
         tallies.rfind(|(_, tally)| tally.contains(number)).map(|((_, outcome), _)| *outcome)
     }
 
     /// The entries that have this outcome.
-    #[must_use]
     pub fn with(&self, sink: SinkId, outcome: Outcome) -> Tally {
         let mut tallies = self.outcomes.range((sink, outcome)..=(sink, Outcome::Delivered));
         let Some((_, found)) = tallies.next().filter(|((_, first), _)| *first == outcome) else {
@@ -167,7 +161,6 @@ impl Progress {
     }
 
     /// Those of `held` that are for this sink, and lack this outcome or a later one.
-    #[must_use]
     pub fn lacking(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
         let addressed = held.filter(|number| Addressees::of(number).include(sink)).without(&self.done);
         let tallies = self.outcomes.range((sink, least)..=(sink, Outcome::Delivered));
@@ -184,20 +177,17 @@ impl Progress {
     }
 
     /// Those of `held` that must be sent to this sink.
-    #[must_use]
     pub fn waiting(&self, sink: SinkId, held: &Tally) -> Tally {
         self.open(sink, Outcome::Parked, held)
     }
 
     /// Those that wait, and the parked ones.
-    #[must_use]
     pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
         let mut needed = self.open(sink, Outcome::Dropped, held);
         needed.merge(&self.parked_resent(sink).common(held));
         needed
     }
 
-    #[must_use]
     pub fn done(&self) -> &Tally {
         &self.done
     }
@@ -232,7 +222,6 @@ impl Ledger {
     }
 
     /// All that this node knows of a segment, saved or not.
-    #[must_use]
     pub fn known(&self, segment: Segment) -> Option<&Progress> {
         self.pages.get(&segment).map(|page| page.known.as_deref().unwrap_or(&page.saved))
     }
@@ -250,7 +239,6 @@ impl Ledger {
     }
 
     /// Those of `held` that must be sent to this sink.
-    #[must_use]
     pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
         self.known(segment).unwrap_or(&Progress::default()).waiting(sink, held)
     }

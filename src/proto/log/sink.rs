@@ -28,7 +28,6 @@ const BEHIND_MS: u64 = 5 * 60_000;
 const SECRET_PREFIX: &str = "whsec_";
 
 /// The internal bucket that holds a bucket's log.
-#[must_use]
 pub fn log_bucket(bucket: BucketId) -> String {
     format!("~log.{}", bucket.0)
 }
@@ -77,19 +76,16 @@ impl Default for Definition {
 }
 
 impl Definition {
-    #[must_use]
     pub fn export(&self) -> Option<&str> {
         crate::app::export_of(self.url.as_ref()?)
     }
 
     /// Only a sink with one needs a secret.
-    #[must_use]
     pub fn http_url(&self) -> Option<&str> {
         self.url.as_deref().filter(|_| self.export().is_none())
     }
 
     /// Its target without path and query.
-    #[must_use]
     pub fn public_to(&self) -> String {
         let Some((scheme, rest)) = self.url.as_ref().and_then(|url| url.split_once("://")) else {
             return self.url.as_deref().unwrap_or(PULL).to_owned();
@@ -98,14 +94,12 @@ impl Definition {
     }
 
     /// What [`Self::public_to`] leaves out. It may hold a secret.
-    #[must_use]
     pub fn path_and_query(&self) -> &str {
         let rest = self.url.as_ref().and_then(|url| url.strip_prefix(&self.public_to()));
         rest.filter(|rest| *rest != "/").unwrap_or_default()
     }
 
     /// [`Self::public_to`] for a sentence, with an ellipsis in place of a path.
-    #[must_use]
     pub fn abridged_to(&self) -> String {
         self.public_to() + if self.path_and_query().is_empty() { "" } else { "/…" }
     }
@@ -184,13 +178,11 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
 }
 
 /// The key of a Standard Webhooks secret.
-#[must_use]
 pub fn signing_key(secret: &Secret) -> Option<Vec<u8>> {
     let text = secret.reveal().trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text)).filter(|key| (16..=256).contains(&key.len()))
 }
 
-#[must_use]
 pub fn secret_of(key: &[u8]) -> String {
     format!("{SECRET_PREFIX}{}", codec::base64(key))
 }
@@ -244,7 +236,6 @@ impl Document {
 
 impl Sink {
     /// Without the secret.
-    #[must_use]
     pub fn document(&self) -> Document {
         self.definition.document(self.feeds.keys().cloned().collect())
     }
@@ -252,7 +243,6 @@ impl Sink {
 
 impl Definition {
     /// Reverses [`Document::parse`].
-    #[must_use]
     pub fn document(&self, buckets: Vec<String>) -> Document {
         let Self { url, single, keep_ms, behind_ms } = self;
         let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { units::short_duration(ms) });

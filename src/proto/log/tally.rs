@@ -22,17 +22,14 @@ impl Tally {
         from..self.0.partition_point(|range| (range.actor, range.first) <= (actor, last))
     }
 
-    #[must_use]
     pub fn contains(&self, number: Dot) -> bool {
         !self.overlapping(number.actor, number.counter, number.counter).is_empty()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.0.iter().map(|range| range.last - range.first + 1).sum()
     }
@@ -71,13 +68,11 @@ impl Tally {
         self
     }
 
-    #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         self.clone().without(&self.clone().without(other))
     }
 
     /// The ranges whose first number passes the test.
-    #[must_use]
     pub fn filter(&self, keeps: impl Fn(Dot) -> bool) -> Self {
         Self(self.0.iter().copied().filter(|it| keeps(Dot { actor: it.actor, counter: it.first })).collect())
     }

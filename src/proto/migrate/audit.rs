@@ -82,7 +82,6 @@ const PREFIXES: &[(&str, Action)] = &[
     ("uploads ", Action::WriteData),
 ];
 
-#[must_use]
 pub fn record(text: &str) -> AuditRecord {
     let detail = release(text).or_else(|| invite(text)).or_else(|| key(text));
     AuditRecord {

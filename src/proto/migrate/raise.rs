@@ -28,7 +28,6 @@ pub enum Liveness {
 }
 
 /// `state` must be current, or this could finish a later update. No member that is up may run an unsupported release.
-#[must_use]
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
     let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else { return RaiseStep::Done };
 

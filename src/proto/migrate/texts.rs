@@ -31,7 +31,6 @@ pub(super) fn number_after(text: &str, phrase: &str) -> Option<u64> {
 }
 
 /// `kind` is the name of a timeline entry's kind.
-#[must_use]
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     let mut facts = EventFacts { resources: resources(text), ..EventFacts::default() };
     match kind {
@@ -69,7 +68,6 @@ fn crash_cause(text: &str) -> CrashCause {
 }
 
 /// The exit status in the reason of a crash report, as a shell shows it.
-#[must_use]
 pub fn exit_status(reason: &str) -> Option<i32> {
     if reason.starts_with("SIGKILL") {
         return Some(128 + 9);

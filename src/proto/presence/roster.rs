@@ -32,18 +32,15 @@ pub struct Roster {
 }
 
 /// Changes with an arrival and with the value, but not with a move.
-#[must_use]
 pub fn version(rows: &[Row]) -> Option<u64> {
     fold(rows).map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
 }
 
 impl Roster {
-    #[must_use]
     pub fn size(&self) -> usize {
         self.ids.len()
     }
 
-    #[must_use]
     pub fn has(&self, id: &str) -> bool {
         self.ids.contains_key(id)
     }

@@ -34,12 +34,10 @@ pub struct Table {
 }
 
 impl Table {
-    #[must_use]
     pub fn count(&self) -> usize {
         self.entries.len()
     }
 
-    #[must_use]
     pub fn has(&self, id: &str) -> bool {
         self.entries.contains_key(id)
     }
@@ -64,7 +62,6 @@ impl Table {
         }
     }
 
-    #[must_use]
     pub fn held_by(&self, holder: NonZeroU64) -> u32 {
         self.held.get(&holder).copied().unwrap_or(0)
     }
@@ -125,7 +122,6 @@ impl Table {
         self.entries.iter().filter(|(_, entry)| entry.until_ms <= now_ms).map(|(id, _)| id.clone()).collect()
     }
 
-    #[must_use]
     pub fn is_due(&self, id: &str, now_ms: u64) -> bool {
         self.entries.get(id).is_some_and(|entry| entry.until_ms <= now_ms)
     }

@@ -14,43 +14,36 @@ pub const PREFIX: &str = "~dead/";
 /// How long an archived job is kept, counted from its death.
 pub const RETENTION_DAYS: u64 = 30;
 
-#[must_use]
 pub fn prefix_of(group: &str) -> String {
     format!("{PREFIX}{group}/")
 }
 
-#[must_use]
 pub fn key_of(id: &JobId) -> String {
     prefix_of(&id.key) + &String::from(id.job)
 }
 
 /// The group of an archived job, or `None` for a key outside the archive.
-#[must_use]
 pub fn group_of(key: &str) -> Option<&str> {
     Some(key.strip_prefix(PREFIX)?.rsplit_once('/')?.0)
 }
 
-#[must_use]
 pub fn row_of(job: Job) -> Row {
     let mut row = Row { at: job.death.map_or(0, |death| death.at), dead: vec![job], ..Row::default() };
     row.update_derived_fields();
     row
 }
 
-#[must_use]
 pub fn has_expired(died_ms: u64, now_ms: u64) -> bool {
     now_ms.saturating_sub(died_ms) >= RETENTION_DAYS * 86_400_000
 }
 
 impl Job {
-    #[must_use]
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
     /// A hash of the whole job. It changes if the job is retried and dies again, so a delayed eviction cannot remove
     /// the newer dead job.
-    #[must_use]
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))
     }
@@ -58,7 +51,6 @@ impl Job {
 
 impl Row {
     /// The oldest dead jobs, which must move to the archive.
-    #[must_use]
     pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;
         let staying = self.dead.iter().rev().take(GROUP_DEAD_JOBS_MAX).take_while(|job| {

@@ -17,7 +17,6 @@ use ringfort_base::codec;
 pub struct Tag(pub u64);
 
 impl Tag {
-    #[must_use]
     pub fn from_version(stamp: Stamp, Dot { actor, counter }: Dot) -> Self {
         let parts = [stamp.0, actor.node.0, actor.incarnation.0, counter].map(u64::to_le_bytes);
         Self(xxhash_rust::xxh3::xxh3_64(parts.as_flattened()))
@@ -64,28 +63,24 @@ pub struct RunningJob {
 
 impl RunningJob {
     /// Whether `group` in `queue` may be blocked until this job ends.
-    #[must_use]
     pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
         group == Some(&self.id.key) && self.queue.as_ref().is_none_or(|own| own == queue)
     }
 }
 
 impl JobId {
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (job, key) = text.split_once('.')?;
         let key = String::from_utf8(codec::from_base64url(key)?).ok()?;
         (1..=GROUP_NAME_BYTES_MAX).contains(&key.len()).then_some(Self { job: job.try_into().ok()?, key })
     }
 
-    #[must_use]
     pub fn group(&self) -> Option<&str> {
         (!self.key.starts_with(UNGROUPED_PREFIX)).then_some(&self.key)
     }
 }
 
 impl Receipt {
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (id, take) = text.rsplit_once('.')?;
         Some(Self { take: take.try_into().ok()?, id: JobId::parse(id)? })

@@ -17,12 +17,10 @@ const ENTRY_OVERHEAD_BYTES: usize = 22;
 pub struct Progress(BTreeMap<Tag, String>);
 
 impl Progress {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    #[must_use]
     pub fn result_of(&self, request: Tag) -> Option<&str> {
         self.0.get(&request).map(String::as_str)
     }

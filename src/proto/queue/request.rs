@@ -70,7 +70,6 @@ pub struct Counts {
 
 impl Counts {
     /// Counts the jobs of one row by their state at `row.at`.
-    #[must_use]
     pub fn of(row: &Row) -> Self {
         let count = |state| row.states().filter(|it| *it == state).count() as u64;
         Self {

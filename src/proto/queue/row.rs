@@ -142,7 +142,6 @@ fn is_zero(count: &u32) -> bool {
 }
 
 /// Whether `at_ms` is further ahead of `now_ms` than normal clock skew explains.
-#[must_use]
 pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
     at_ms > now_ms.saturating_add(SKEW_MS)
 }
@@ -158,7 +157,6 @@ pub(super) fn escaped_bytes(text: &str) -> usize {
 }
 
 impl Body {
-    #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         match str::from_utf8(bytes) {
             Ok(text) if escaped_bytes(text) <= 2 * bytes.len() => Self::Text(text.to_owned()),
@@ -167,7 +165,6 @@ impl Body {
     }
 
     /// Returns `None` if the stored base64 is invalid.
-    #[must_use]
     pub fn into_bytes(self) -> Option<Vec<u8>> {
         match self {
             Self::Text(text) => Some(text.into()),
@@ -181,7 +178,6 @@ impl Span {
         Self { from, ms, again: None }
     }
 
-    #[must_use]
     pub fn end(self) -> u64 {
         self.again.unwrap_or(self.from).saturating_add(self.ms)
     }
@@ -211,7 +207,6 @@ impl Job {
         if self.take.is_some() && !self.failed { self.wait } else { None }
     }
 
-    #[must_use]
     pub fn expires_ms(&self) -> Option<u64> {
         self.ttl.map(|ttl| self.put.saturating_add(ttl))
     }
@@ -243,7 +238,6 @@ impl Job {
 
 impl Head {
     /// Reads only the start of a row, because each owner does this for every change.
-    #[must_use]
     pub fn decode(row: &[u8]) -> Option<Self> {
         const JOBS: &[u8] = br#","jobs":"#;
         let start = row.windows(JOBS.len()).position(|it| it == JOBS).and_then(|end| row.get(..end))?;
@@ -251,7 +245,6 @@ impl Head {
     }
 
     /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no job to hand out.
-    #[must_use]
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let left_ms = self.ready?.saturating_sub(now_ms.max(self.at));
         Some(if is_in_the_future(self.at, now_ms) { 0 } else { left_ms })
@@ -259,13 +252,11 @@ impl Head {
 }
 
 impl Row {
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
 
     /// Returns `None` if the row has no jobs, in which case its key can be deleted.
-    #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         (!self.jobs.is_empty() || !self.dead.is_empty()).then(|| serde_json::to_vec(self).unwrap_or_default())
     }
@@ -345,7 +336,6 @@ impl Row {
     }
 
     /// The next time at which a job may change its state without a write.
-    #[must_use]
     pub fn next_change_at_ms(&self) -> Option<u64> {
         let times = self.jobs.iter().flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
         times.flatten().filter(|at| *at > self.at).min()

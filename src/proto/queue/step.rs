@@ -198,13 +198,11 @@ pub enum Reply {
 }
 
 impl Step {
-    #[must_use]
     pub fn new_job(&self) -> Option<&NewJob> {
         if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self { Some(new) } else { None }
     }
 
     /// The step that gives back the job that this one has leased, with its try.
-    #[must_use]
     pub fn release(&self, reply: &Reply) -> Option<Self> {
         let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else { return None };
         if matches!(self, Self::Take { .. } | Self::ReportAndTake { next: LeaseTerms { uses_a_try: true, .. }, .. }) {
@@ -216,7 +214,6 @@ impl Step {
 }
 
 impl Reply {
-    #[must_use]
     pub fn is_a_change(&self) -> bool {
         matches!(
             self,
@@ -288,13 +285,11 @@ impl Row {
     }
 
     /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`] means full.
-    #[must_use]
     pub fn fill_level(&self) -> usize {
         self.jobs.iter().map(Job::bytes).sum::<usize>().max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
 
     /// Whether the group is too full for the largest possible job. JSON escaping can double a job's size.
-    #[must_use]
     pub fn may_refuse_puts(&self) -> bool {
         let largest_job = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
         self.jobs.len() >= GROUP_JOBS_MAX

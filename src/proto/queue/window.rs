@@ -66,7 +66,6 @@ impl Entry {
 
 impl Window {
     /// If the window needs a refill, returns the position after which to search the index.
-    #[must_use]
     pub fn refill_position(&self, now_ms: u64) -> Option<&Position> {
         (self.rows.len() < REFILL_ROWS_MAX as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
     }
@@ -118,7 +117,6 @@ impl Window {
     }
 
     /// The partition whose first owner should get the next request for an offer. `None` if no row is ready.
-    #[must_use]
     pub fn preferred_partition(&self, moment: &OfferContext) -> Option<PartitionId> {
         let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
         let available = upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0);
@@ -133,7 +131,6 @@ impl Window {
     }
 
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
-    #[must_use]
     pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
         let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
         let own = upcoming.filter(|(_, entry)| moment.leads.contains(entry.partition));

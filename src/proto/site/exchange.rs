@@ -51,7 +51,6 @@ pub struct Frame<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Frame<T> {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, self)
     }
@@ -75,7 +74,6 @@ pub struct Floors {
 
 impl Floors {
     /// None if the partition has changed owners since.
-    #[must_use]
     pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
         self.by_partition.get(usize::from(partition.0)).copied().filter(|_| epoch <= self.layout)
     }
@@ -110,14 +108,12 @@ pub struct Parcel {
 
 impl Parcel {
     /// A generous estimate.
-    #[must_use]
     pub fn approx_size(&self) -> usize {
         self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.approx_size()).sum()
     }
 }
 
 /// Whether an object from outside keeps the invariants that merges and responses rely on.
-#[must_use]
 pub fn is_sound(object: &Object, kind: Kind) -> bool {
     if kind == Kind::Map {
         return map::is_sound(object);
@@ -140,7 +136,6 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
 
 /// For how much longer a linked bucket keeps this tombstone. A deleted record remembers how much of each counter it removed. If
 /// it were purged and written again, the other site would forget that too, and a concurrent add would bring the whole count back.
-#[must_use]
 pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
     map::resets_kept_until_ms(object)
         .filter(|_| !Mutant::PurgeARemovedCounter.is_on())
@@ -149,7 +144,6 @@ pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
 }
 
 /// What a received object changes here, for the sinks of this site.
-#[must_use]
 pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_ms: u64) -> Vec<Change> {
     let merged = merge::merge(held, received, kind);
     let is_gone = |old: &&Sibling| kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot);
@@ -195,7 +189,6 @@ pub struct Page {
 }
 
 impl Page {
-    #[must_use]
     pub fn sum(&self) -> [u8; 32] {
         checksum::sha256(&[&codec::seal(VERSION, CONTEXT, self)])
     }
@@ -334,14 +327,12 @@ pub enum News {
 }
 
 /// A lower bound on the difference of two clocks. The other was read between `sent_ms` and `back_ms` of this one.
-#[must_use]
 pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
     sent_ms.saturating_sub(theirs_ms).max(theirs_ms.saturating_sub(back_ms))
 }
 
 /// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The other clock was read
 /// between `sent_ms` and `back_ms` of this one.
-#[must_use]
 pub fn new_clock_offset(known_ms: i64, sent_ms: u64, back_ms: u64, theirs_ms: u64) -> Option<i64> {
     let [sent, back] = [sent_ms, back_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
     let is_ruled_out = skew_ms(sent, back, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;

@@ -46,7 +46,6 @@ impl Contents {
         self.adds = kind == Kind::Map;
     }
 
-    #[must_use]
     pub fn is_empty(self) -> bool {
         !self.values && (!self.deletes || Mutant::LinkIgnoresDeletes.is_on())
     }
@@ -66,7 +65,6 @@ pub enum Obstacle {
 }
 
 /// None if the bucket may be linked.
-#[must_use]
 pub fn obstacle(here: Contents, there: Contents) -> Option<Obstacle> {
     match (here.values, there.values) {
         _ if here.ttl || there.ttl => Some(Obstacle::Ttl),
@@ -81,7 +79,6 @@ pub fn obstacle(here: Contents, there: Contents) -> Option<Obstacle> {
 
 impl Obstacle {
     /// With the remedy.
-    #[must_use]
     pub fn in_words(self, bucket: &str) -> String {
         let only_deletes = |site: &str| {
             format!(

@@ -17,14 +17,12 @@ pub struct Code {
 }
 
 /// What the answering site keeps of a secret.
-#[must_use]
 pub fn hash(secret: &str) -> [u8; 32] {
     checksum::sha256(&[b"ringfort site secret", secret.as_bytes()])
 }
 
 impl Code {
     /// The command for the other cluster. It names the terms, so that whoever pastes it sees which data will leave.
-    #[must_use]
     pub fn line(&self, terms: &Terms) -> String {
         let buckets: Vec<&str> = terms.buckets.iter().map(String::as_str).collect();
         let direction = terms.direction.reversed().name();
@@ -34,7 +32,6 @@ impl Code {
     }
 
     /// Ignores white space, which mail programs add.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let text: String = text.split_whitespace().collect();
         codec::unseal(VERSION, CONTEXT, &codec::from_base64url(text.strip_prefix(PREFIX)?)?).ok()
@@ -42,7 +39,6 @@ impl Code {
 }
 
 /// The buckets, the direction and the code of a whole line.
-#[must_use]
 pub fn split_line(line: &str) -> Option<(Vec<String>, Direction, &str)> {
     let (options, code) = line.split_at(line.rfind(PREFIX)?);
     let value = |option| options.split_whitespace().skip_while(|word| *word != option).nth(1);

@@ -119,13 +119,11 @@ pub struct Document {
     pub secret: Option<Secret>,
 }
 
-#[must_use]
 pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Refused {
     invalid_field(field, reason)
 }
 
 impl Mode {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Add => "add",
@@ -212,7 +210,6 @@ impl Definition {
     }
 
     /// The scheme, host and port of a URL; none for a file.
-    #[must_use]
     pub fn origin(&self) -> Option<&str> {
         let rest = self.from.strip_prefix("http://").or_else(|| self.from.strip_prefix("https://"))?;
         let path = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
@@ -220,13 +217,11 @@ impl Definition {
     }
 
     /// `from` without a URL's query, which may hold a secret.
-    #[must_use]
     pub fn public_from(&self) -> &str {
         self.origin().and_then(|_| self.from.split(['?', '#']).next()).unwrap_or(&self.from)
     }
 
     /// Reverses [`Document::parse`] and [`Document::task`].
-    #[must_use]
     pub fn document(&self, task: &task::Definition) -> Document {
         let task::Document { every, cron, zone, .. } = task.document();
         let separator = |byte| if byte == b'\t' { "tab".to_owned() } else { char::from(byte).to_string() };

@@ -30,7 +30,6 @@ pub enum Trouble {
 
 impl Trouble {
     /// For alarms, ledgers and bundles, so it quotes nothing of the file.
-    #[must_use]
     pub fn text(self) -> &'static str {
         match self {
             Self::Unreachable => "the file cannot be reached",
@@ -54,19 +53,16 @@ impl Trouble {
     }
 
     /// A miss changed nothing and costs no try, so the next machine takes the run at once.
-    #[must_use]
     pub fn outcome(self) -> Outcome {
         if matches!(self, Self::Unreachable | Self::NotReady) { Outcome::Missed } else { Outcome::Failed }
     }
 
     /// Whether another try of the same run may succeed.
-    #[must_use]
     pub fn may_pass(self) -> bool {
         matches!(self, Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted)
     }
 
     /// Whether the file's rows are stored all the same.
-    #[must_use]
     pub fn stores_rows(self) -> bool {
         matches!(self, Self::RejectedRows | Self::TooManyGone)
     }
@@ -87,7 +83,6 @@ pub struct Comparison {
 
 impl Comparison {
     /// Why the mirror needs an approval before it follows this file.
-    #[must_use]
     pub fn objection(&self, max_removed: u8) -> Option<Trouble> {
         // One row may always be removed, or a small bucket could never lose any.
         let exceeds = |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);

@@ -167,18 +167,15 @@ impl Run {
     }
 
     /// The text that may quote the file, and what the run did to the columns.
-    #[must_use]
     pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
         self.detail.split_once(BEFORE_COLUMNS).map_or((&self.detail, None), |(detail, columns)| (detail, Some(columns)))
     }
 
-    #[must_use]
     pub fn outcome(&self) -> Outcome {
         self.trouble.map_or(Outcome::Ok, Trouble::outcome)
     }
 
     /// For the ledger, so it quotes nothing of the file.
-    #[must_use]
     pub fn note(&self) -> String {
         match self.trouble {
             None => self.counts.to_string(),
@@ -189,7 +186,6 @@ impl Run {
 }
 
 impl Source {
-    #[must_use]
     pub fn new(definition: Definition) -> Self {
         Self {
             definition,
@@ -232,13 +228,11 @@ impl Source {
     }
 
     /// The file that the try with this fence need not import again.
-    #[must_use]
     pub fn imported(&self, fence: u64, bucket: BucketId) -> Option<&Imported> {
         self.memory.imported.as_ref().filter(|it| it.fence + 1 == fence && it.bucket == bucket)
     }
 
     /// Why the source needs an operator. A few misses do not: the file may be on another machine.
-    #[must_use]
     pub fn failure(&self, task: &Task, members: usize) -> Option<Trouble> {
         let last_row = task.rows.all().iter().rfind(|row| row.end.outcome != Outcome::Skipped);
         if last_row.is_some_and(|row| row.end.outcome == Outcome::Unknown) {
@@ -251,7 +245,6 @@ impl Source {
 
 impl SourceCommand {
     /// The command that carries all of the definition.
-    #[must_use]
     pub fn put(name: String, put: Put) -> Self {
         let table = put.definition.table.clone();
         let put = Box::new(put);
@@ -259,7 +252,6 @@ impl SourceCommand {
     }
 
     /// The audit text: the rest of a sentence that begins with the author.
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, put } | Self::PutTable { name, put, .. } => {

@@ -73,7 +73,6 @@ pub struct Document {
 
 impl Document {
     /// The task of `ringfort alone`.
-    #[must_use]
     pub fn always() -> Self {
         Self { always: true, ..Self::default() }
     }
@@ -115,13 +114,11 @@ impl Document {
 }
 
 impl Definition {
-    #[must_use]
     pub fn is_always(&self) -> bool {
         self.schedule == Schedule::Always
     }
 
     /// Reverses [`Document::parse`].
-    #[must_use]
     pub fn document(&self) -> Document {
         let (every, cron, zone) = match self.schedule.clone() {
             Schedule::Every { interval_ms } => (Some(units::short_duration(interval_ms)), None, None),
@@ -142,13 +139,11 @@ impl Definition {
         }
     }
 
-    #[must_use]
     pub fn export(&self) -> Option<&str> {
         crate::app::export_of(self.call.as_ref()?)
     }
 
     /// The URL without its query, which may hold a secret.
-    #[must_use]
     pub fn public_call(&self) -> Option<&str> {
         self.call.as_deref()?.split('?').next()
     }

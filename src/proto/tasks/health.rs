@@ -21,7 +21,6 @@ fn exit_of(note: &str) -> Option<String> {
 }
 
 /// Describes how a run ended without quoting the program.
-#[must_use]
 pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
     let is_called = definition.call.is_some();
     let status = note.split(' ').next().and_then(|word| word.parse::<u16>().ok()).filter(|it| (300..600).contains(it));
@@ -39,7 +38,6 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
 }
 
 /// Why the task is failing. A paused task is not, because the operator knows.
-#[must_use]
 pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
     if task.paused {
         return None;

@@ -34,7 +34,6 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -55,13 +54,11 @@ pub struct End {
 }
 
 impl End {
-    #[must_use]
     pub fn note_and_output(&self) -> (&str, Option<&str>) {
         self.note.split_once(BEFORE_OUTPUT).map_or((&self.note, None), |(note, output)| (note, Some(output)))
     }
 
     /// Cuts a note that is too long.
-    #[must_use]
     pub fn new(outcome: Outcome, note: &str, at_ms: u64) -> Self {
         let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
         Self { outcome, note: note.to_owned(), at_ms }
@@ -91,12 +88,10 @@ pub struct Row {
 
 impl Row {
     /// Its value in the bucket. `node` is set for a task that runs on each node.
-    #[must_use]
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, &(self, node))
     }
 
-    #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<(Self, Option<String>)> {
         codec::unseal(VERSION, CONTEXT, bytes).ok()
     }
@@ -107,7 +102,6 @@ impl Row {
 pub struct Rows(Vec<Row>);
 
 impl Rows {
-    #[must_use]
     pub fn all(&self) -> &[Row] {
         &self.0
     }

@@ -31,17 +31,14 @@ pub struct Enrolment {
 }
 
 impl Lives {
-    #[must_use]
     pub fn get(&self, life: &str) -> Option<&Enrolment> {
         self.enrolled.get(life)
     }
 
-    #[must_use]
     pub fn is_enrolled(&self, life: &str, register: BucketId) -> bool {
         self.get(life).is_some_and(|enrolment| enrolment.registers.contains(&register))
     }
 
-    #[must_use]
     pub fn is_retired(&self, life: &Life) -> bool {
         self.retired.contains(&life.random)
     }

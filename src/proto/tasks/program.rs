@@ -63,7 +63,6 @@ pub struct Holder {
 }
 
 impl Holder {
-    #[must_use]
     pub fn patience_ms(&self) -> u64 {
         self.life.as_ref().map_or(NODE_TIMEOUT_MS, |life| life.patience_ms)
     }

@@ -32,7 +32,6 @@ pub struct Ticks {
 }
 
 impl Ticks {
-    #[must_use]
     pub fn one(at_ms: u64) -> Self {
         Self { first_ms: at_ms, last_ms: at_ms, count: 1 }
     }
@@ -49,7 +48,6 @@ impl Schedule {
     }
 
     /// The first tick after a moment.
-    #[must_use]
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         match self {
             Self::Every { interval_ms } => (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms),
@@ -59,13 +57,11 @@ impl Schedule {
     }
 
     /// The ticks from the tick `first_ms` on that are due by `now_ms`.
-    #[must_use]
     pub fn due(&self, first_ms: u64, now_ms: u64) -> Ticks {
         self.overtaken(first_ms, self.next(now_ms).unwrap_or(now_ms))
     }
 
     /// The ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`; that one alone where there are none.
-    #[must_use]
     pub fn overtaken(&self, first_ms: u64, now_ms: u64) -> Ticks {
         let mut ticks = Ticks::one(first_ms);
         match self {
@@ -132,7 +128,6 @@ impl Calendar {
 }
 
 /// A tick as programs get it: `2026-12-19T01:00:00Z`.
-#[must_use]
 pub fn tick_text(tick_ms: u64) -> String {
     time::rfc3339(tick_ms).replace(".000Z", "Z")
 }

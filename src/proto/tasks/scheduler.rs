@@ -152,7 +152,6 @@ struct Timers {
 }
 
 impl Scheduler {
-    #[must_use]
     pub fn new(leader: Leader, on: On, tasks: &Tasks) -> Self {
         let is_successor = tasks.leader.is_some();
         let timers = Default::default();
@@ -162,7 +161,6 @@ impl Scheduler {
         Self { leader, on, is_successor, listened_ms: None, timers, programs, retiring, starts }
     }
 
-    #[must_use]
     pub fn leader(&self) -> Leader {
         self.leader
     }
@@ -516,7 +514,6 @@ impl Timers {
 }
 
 /// The note of a try that took too long.
-#[must_use]
 pub fn over_limit(limit_ms: u64) -> String {
     format!("it did not end within its limit of {}", units::short_duration(limit_ms))
 }

@@ -171,7 +171,6 @@ pub enum Decision {
 }
 
 impl Change {
-    #[must_use]
     pub fn of(self, name: &str) -> TaskCommand {
         TaskCommand::Change { name: name.to_owned(), change: Box::new(self) }
     }
@@ -179,7 +178,6 @@ impl Change {
 
 impl TaskCommand {
     /// The audit text: the rest of a sentence that begins with the author.
-    #[must_use]
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, definition, .. } => {
@@ -204,7 +202,6 @@ impl TaskCommand {
 
 impl Tasks {
     /// Whether this cluster ever had a task or a program.
-    #[must_use]
     pub fn is_used(&self) -> bool {
         self.revision > 0 || self.leader.is_some()
     }
@@ -373,25 +370,21 @@ pub fn check_name(name: &str) -> Result<(), TaskError> {
 
 impl Task {
     /// The running try.
-    #[must_use]
     pub fn current(&self) -> Option<&Try> {
         self.run.as_ref()?.current.as_ref()
     }
 
     /// When somebody asked for a run by hand that has not begun.
-    #[must_use]
     pub fn requested_ms(&self) -> Option<u64> {
         (self.requested_ms != self.served_ms).then_some(self.requested_ms)
     }
 
     /// The moment after which ticks are still to do.
-    #[must_use]
     pub fn cursor_ms(&self, now_ms: u64) -> u64 {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
     /// The cursor that was set aside, if the clock has leapt forward to it: then the early clock was the wrong one.
-    #[must_use]
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
         if !(self.cursor_ms + 1..=now_ms).contains(&self.set_aside_ms) {
             return None;
@@ -404,7 +397,6 @@ impl Task {
 
     /// Whether the clocks went back so far that the cursor holds up a tick that should run. The task cannot know which clock was
     /// the wrong one, so it follows the present one unless its latest rows show that the next tick has run.
-    #[must_use]
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_held_up = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);

@@ -84,17 +84,14 @@ impl<E: Clone, S: Default> Audience<E, S> {
         }
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.prefixes.is_empty()
     }
 
-    #[must_use]
     pub fn clients(&self) -> usize {
         self.prefixes.values().flat_map(BTreeMap::values).map(|entry| entry.clients).sum()
     }
 
-    #[must_use]
     pub fn wants(&self, key: &[u8]) -> bool {
         self.prefixes
             .range(..=key.len())
@@ -150,7 +147,6 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     /// What follows the number `seen`; a new client has seen none.
-    #[must_use]
     pub fn next(&self, prefix: &[u8], seen: Option<u64>) -> Option<Next<E>> {
         let entry = self.prefixes.get(&prefix.len())?.get(prefix).filter(|_| self.has_begun)?;
         let Some(seen) = seen.filter(|seen| (entry.complete_from..=self.last).contains(seen)) else {

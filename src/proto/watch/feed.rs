@@ -62,7 +62,6 @@ pub struct Feed {
 }
 
 impl Feed {
-    #[must_use]
     pub fn new(id: u64) -> Self {
         Self { id, first: 0, keys: VecDeque::new(), bytes: 0, pollers: BTreeMap::new() }
     }
@@ -96,7 +95,6 @@ impl Feed {
         (keys, next, known.is_none())
     }
 
-    #[must_use]
     pub fn has_other_pollers_than(&self, poller: NodeId) -> bool {
         self.pollers.keys().any(|other| *other != poller)
     }

@@ -20,7 +20,6 @@ pub struct Sequence {
 
 impl Sequence {
     /// Every key will sort after all keys from before `ms`.
-    #[must_use]
     pub fn from(ms: u64) -> Self {
         Self { last: ms << COUNTER_BITS }
     }
@@ -48,7 +47,6 @@ fn text(bits: u128, version: u8) -> String {
 }
 
 /// The key of every try of one append. `operation` names the caller and its `Idempotency-Key`.
-#[must_use]
 pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
     let hash = checksum::sha256_16(&[b"topic\0", operation]);
     let digits: String = String::from_utf8_lossy(idempotency_key).to_ascii_lowercase().replace('-', "");

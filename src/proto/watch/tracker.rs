@@ -93,7 +93,6 @@ fn weight(key: &Blob) -> usize {
 }
 
 impl Tracker {
-    #[must_use]
     pub fn new(me: NodeId, layout: &Layout, numbers: BucketNumbers, now_ms: u64) -> Self {
         let mut tracker = Self {
             me,
@@ -206,7 +205,6 @@ impl Tracker {
     }
 
     /// Whether a change may go unnoticed now.
-    #[must_use]
     pub fn is_blind(&self, now_ms: u64) -> bool {
         let heard: BTreeSet<NodeId> = self.owners.keys().copied().filter(|node| self.hears(*node, now_ms)).collect();
         let lacks_owners = |rule: &Rule| rule.owners.iter().filter(|owner| heard.contains(owner)).count() < rule.need;

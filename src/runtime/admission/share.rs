@@ -52,18 +52,15 @@ pub enum Owner {
 }
 
 impl Owner {
-    #[must_use]
     pub fn device(fleet: &str, id: &str) -> Self {
         Self::Device(checksum::sha256_u64(&[fleet.as_bytes(), b"/", id.as_bytes()]))
     }
 
-    #[must_use]
     pub fn user(id: &str) -> Self {
         Self::User(with_prefix(USER_PREFIX, checksum::sha256_u64(&[id.as_bytes()])))
     }
 
     /// An IPv6 client counts by its /64 network, within which it can change its address at will.
-    #[must_use]
     pub fn visitor(address: IpAddr) -> Self {
         let hash = match address.to_canonical() {
             IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
@@ -96,13 +93,11 @@ fn with_prefix(prefix: u64, hash: u64) -> u64 {
 }
 
 /// Whether a [`Share::number`] is a user's or a visitor's.
-#[must_use]
 pub fn is_number_of_browser(number: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
 }
 
 /// Whether a [`Share::number`] is a visitor's. One device in 16 million passes for one too.
-#[must_use]
 pub fn is_number_of_visitor(number: u64) -> bool {
     number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }
@@ -129,7 +124,6 @@ pub enum Pool {
 
 impl Pool {
     /// The pool for the bytes of a body that has reached this length.
-    #[must_use]
     pub fn of_body(bytes: usize) -> Self {
         if bytes <= SMALL_BYTES { Self::SmallBodies } else { Self::Bodies }
     }
@@ -273,7 +267,6 @@ impl Shares {
         Self { table: Arc::new(table), writers: Arc::default() }
     }
 
-    #[must_use]
     pub fn of(&self, owner: Owner) -> Arc<Share> {
         let group = matches!(owner, Owner::Visitor(_)).then(|| self.of(Owner::AllVisitors));
         group.iter().for_each(|group| group.set_volume(ALL_VISITORS_VOLUME));
@@ -296,7 +289,6 @@ impl Shares {
     }
 
     /// Finds a device by its [`Share::number`]. Returns `None` if it has not used this node lately.
-    #[must_use]
     pub fn of_active_device(&self, number: u64) -> Option<Arc<Share>> {
         let number = number.checked_sub(1)?;
         let by_owner = self.table.by_owner.lock();
@@ -362,12 +354,10 @@ struct Rates {
 
 impl Share {
     /// Whether it stands for one client, unlike that of a token.
-    #[must_use]
     pub fn is_of_device(&self) -> bool {
         matches!(self.owner, Owner::Device(_) | Owner::User(_) | Owner::Visitor(_))
     }
 
-    #[must_use]
     pub fn is_of_visitor(&self) -> bool {
         matches!(self.owner, Owner::Visitor(_))
     }

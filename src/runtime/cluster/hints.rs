@@ -67,7 +67,6 @@ fn or_lost<T>(result: io::Result<T>) -> Option<T> {
 
 impl Hints {
     /// Starts with the segments of earlier runs.
-    #[must_use]
     pub fn open(files: HintFiles) -> Self {
         let mut queues = BTreeMap::<NodeId, Queue>::new();
         for (node, number, bytes) in or_lost(files.list()).into_iter().flatten() {
@@ -90,19 +89,16 @@ impl Hints {
     }
 
     /// Nodes that missed something.
-    #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.queues.lock().keys().copied().collect()
     }
 
     /// The hints in memory.
-    #[must_use]
     pub fn loaded(&self) -> usize {
         self.queues.lock().values().map(|queue| queue.head.len() + queue.open.keys.len()).sum()
     }
 
     /// The bytes of all undelivered hints.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         let of_queue =
             |it: &Queue| it.head.iter().map(bytes_of).chain(it.closed.values().copied()).sum::<u64>() + it.open.bytes;
@@ -110,19 +106,16 @@ impl Hints {
     }
 
     /// Hints that found no room since the start.
-    #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
     /// Whether a node may have missed this key.
-    #[must_use]
     pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let queues = self.queues.lock();
         queues.get(&node).is_some_and(|it| !it.closed.is_empty() || it.open.keys.contains(key) || it.head.contains(key))
     }
 
-    #[must_use]
     pub fn has_unsaved(&self) -> bool {
         self.queues.lock().values().any(|queue| !queue.open.unsaved.is_empty())
     }
@@ -186,7 +179,6 @@ impl Hints {
     }
 
     /// The next loaded hints of a node. They stay until [`Self::delivered`].
-    #[must_use]
     pub fn next(&self, node: NodeId, at_most: usize) -> Vec<IndexKey> {
         self.queues.lock().get(&node).iter().flat_map(|queue| &queue.head).take(at_most).cloned().collect()
     }

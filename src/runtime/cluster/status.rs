@@ -40,7 +40,6 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    #[must_use]
     pub fn of(news: &News) -> Self {
         let News { load, requests_per_s, disk, handoff, digests, wall_ms, .. } = *news;
         Self { load, requests_per_s, disk, handoff, digests, wall_ms }
@@ -58,7 +57,6 @@ pub(super) struct OwnReport {
 
 impl Cluster {
     /// The nodes that are up or suspect, including this one.
-    #[must_use]
     pub fn live(&self) -> BTreeSet<NodeId> {
         let there =
             |(node, seen): (&NodeId, &PeerState)| matches!(seen.status, Status::Up | Status::Suspect).then_some(*node);
@@ -66,7 +64,6 @@ impl Cluster {
     }
 
     /// The members that are up and not drained.
-    #[must_use]
     pub fn undrained(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let mut nodes = self.live();
@@ -75,13 +72,11 @@ impl Cluster {
     }
 
     /// Whether every member that is up is drained, so that a load balancer has no target.
-    #[must_use]
     pub fn is_all_drained(&self) -> bool {
         self.control.state().member(self.who.node).is_some() && self.undrained().is_empty()
     }
 
     /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
-    #[must_use]
     pub fn reached(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
         self.live().into_iter().filter(|node| !broken.contains(node)).collect()
@@ -89,7 +84,6 @@ impl Cluster {
 
     /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can serve. Devices are
     /// then better served elsewhere. Otherwise empty.
-    #[must_use]
     pub fn misses(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
         let state = self.control.state();
@@ -117,13 +111,11 @@ impl Cluster {
     }
 
     /// Wakes when a peer's status changes, or whether it serves.
-    #[must_use]
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
     }
 
     /// A node's last load report. `None` if it has sent none.
-    #[must_use]
     pub fn load_of(&self, node: NodeId) -> Option<LoadReport> {
         if node == self.who.node {
             return Some(self.own_load());
@@ -131,20 +123,17 @@ impl Cluster {
         self.peer_status().get(&node)?.news.as_ref().map(LoadReport::of)
     }
 
-    #[must_use]
     pub fn own_load(&self) -> LoadReport {
         self.report.lock().load
     }
 
     /// The codes of the alarms that are about this node.
-    #[must_use]
     pub fn own_alarms(&self) -> CodeSet {
         let alarms = self.report.lock().alarms;
         if self.is_impaired() { alarms.impaired() } else { alarms }
     }
 
     /// Whether a node's last report has this alarm.
-    #[must_use]
     pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
         let of_peer = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
         let alarms = if node == self.who.node { self.own_alarms() } else { of_peer().unwrap_or_default() };

@@ -115,7 +115,6 @@ pub struct View {
 impl View {
     /// A leader can die after it has told only one node of a change. The others then lack it until the next election, so
     /// requests must not wait for a change that concerns no data.
-    #[must_use]
     pub fn following(&self, index: u64, state: Arc<State>) -> Self {
         let mut old =
             State { audit: state.audit.clone(), access_audit: state.access_audit.clone(), ..State::clone(&self.state) };
@@ -189,13 +188,11 @@ impl View {
         Some((log.id, log.sinks.addressees()?))
     }
 
-    #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
         self.state.layout.assignment(partition)
     }
 
     /// Whether these nodes could acknowledge a write to some key of a bucket without any other node.
-    #[must_use]
     pub fn can_write_alone(&self, numbers: BucketNumbers, nodes: &[NodeId]) -> bool {
         let mut quorums = self.state.layout.assignments().flat_map(|(_, assignment)| assignment.writes(numbers));
         quorums.any(|quorum| rule(quorum).is_met(nodes, 0))
@@ -236,13 +233,11 @@ impl View {
         known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
     }
 
-    #[must_use]
     pub fn bucket(&self, id: BucketId) -> Option<Known> {
         self.buckets.get(&id).copied()
     }
 
     /// Whether a bucket is shared with a second site.
-    #[must_use]
     pub fn is_linked(&self, bucket: BucketId) -> bool {
         self.linked.contains(&bucket)
     }
@@ -257,7 +252,6 @@ pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
 pub type EndedBy = (NodeId, Ended);
 
 /// A random number. Falls back to the clock if there is no entropy.
-#[must_use]
 pub fn draw() -> u64 {
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| SteadyTime::now().as_millis())
 }

@@ -26,7 +26,6 @@ pub struct BucketOptions {
 }
 
 impl BucketOptions {
-    #[must_use]
     pub fn command(self, name: &str, definition: Definition) -> Command {
         if self.partition_by == Some(PartitionBy::Prefix) {
             let strong = self.strong_fields.unwrap_or_default();
@@ -65,14 +64,12 @@ impl Control {
         Ok(applied == Applied::Made)
     }
 
-    #[must_use]
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
         self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 }
 
 /// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set them too.
-#[must_use]
 pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n.filter(|n| *n != old.n) {
         let majority = n / 2 + 1;

@@ -46,7 +46,6 @@ impl Control {
     }
 
     /// The last manual edit of a key that is still in the audit.
-    #[must_use]
     pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<Edit> {
         let record = AuditAction::EditValue
             .on(ResourceKind::Bucket, bucket)

@@ -18,13 +18,11 @@ pub(super) fn look(text: &str) {
 }
 
 /// Whether the black box neither sends logs to peers nor samples figures.
-#[must_use]
 pub fn skips_blackbox() -> bool {
     NO_BOX.load(Ordering::Relaxed)
 }
 
 /// Whether changes to the set of voters are suspended.
-#[must_use]
 pub fn skips_voter_changes() -> bool {
     NO_VOTER_CHANGES.load(Ordering::Relaxed)
 }

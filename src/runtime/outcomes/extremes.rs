@@ -56,7 +56,6 @@ pub struct Extremes {
 
 /// Whether a request is sampled, by a number that varies at random, such as the nanoseconds that it took.
 #[inline]
-#[must_use]
 pub fn is_sampled(number: u64) -> bool {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) < u64::MAX / SAMPLED
 }

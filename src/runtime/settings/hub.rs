@@ -46,7 +46,6 @@ impl HubSettings {
         }
     }
 
-    #[must_use]
     pub fn sends_summaries(&self) -> bool {
         self.client.is_some() || self.mail_to.is_some()
     }

@@ -140,7 +140,6 @@ impl MailOptions {
     }
 
     /// The same relay with other recipients.
-    #[must_use]
     pub fn addressed_to(&self, to: Vec<String>) -> Self {
         Self { to, ..self.clone() }
     }

@@ -38,13 +38,11 @@ impl S3Folder {
         })
     }
 
-    #[must_use]
     pub fn has_keys(&self) -> bool {
         self.access_key.is_some() && self.secret.is_some()
     }
 
     /// Equal on machines that have the same settings. It depends on the secret, so only peers may see it.
-    #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let access_key = self.access_key.as_deref().unwrap_or_default();
         let secret = self.secret.as_ref().map_or("", Secret::reveal);

@@ -27,7 +27,6 @@ pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'stat
 }
 
 /// The passwords that these changes must also remove.
-#[must_use]
 pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool) -> Vec<&'static str> {
     let mut dropped = Vec::from_iter(drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD));
     for (address, secret) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
@@ -40,7 +39,6 @@ pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool)
 }
 
 /// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.
-#[must_use]
 fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
     let moves = !is_owner && [MAIL_SERVER, "mail_ca"].into_iter().any(|key| is_new(settings, changes, key));
     let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);

@@ -51,7 +51,6 @@ pub(crate) fn keep_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> 
 }
 
 /// Blocks.
-#[must_use]
 pub fn kept_key(data: &Path) -> Option<AgeKey> {
     fs::read_to_string(data.join(KEY_FILE)).ok()?.parse().ok()
 }

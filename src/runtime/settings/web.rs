@@ -29,7 +29,6 @@ impl WebSettings {
     }
 
     /// The host name in [`Self::url`].
-    #[must_use]
     pub fn host(&self) -> Option<&str> {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
@@ -52,7 +51,6 @@ impl WebSettings {
 }
 
 /// Removes the port from the end of a host or an origin.
-#[must_use]
 pub fn without_port(host: &str) -> &str {
     let split = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     split.map_or(host, |(name, _)| name)

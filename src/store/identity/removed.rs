@@ -10,7 +10,6 @@ use crate::identity::replacement;
 const FILE: &str = "removed";
 
 /// Why the node is no longer a member; `None` if it is not marked.
-#[must_use]
 pub fn reason(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }

@@ -36,7 +36,6 @@ const STAGED: [(&str, &str); 3] =
 static SWITCHING: Mutex<()> = Mutex::new(());
 
 /// SHA-256 of the first certificate in a PEM text.
-#[must_use]
 pub fn sha256(pem: &str) -> Option<[u8; 32]> {
     Some(checksum::sha256(&[&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?]))
 }

@@ -46,7 +46,6 @@ fn repeated(names: &[String]) -> impl Iterator<Item = &String> {
 }
 
 /// Whether a certificate has exactly the entries that [`issue`] writes for these names.
-#[must_use]
 pub fn is_for(der: &[u8], names: &[String]) -> bool {
     let mut found = certificate::read(der).map(|facts| facts.names).unwrap_or_default();
     let mut wanted: Vec<String> = names.iter().chain(repeated(names)).cloned().collect();

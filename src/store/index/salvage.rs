@@ -33,7 +33,6 @@ pub struct LostRange {
 }
 
 impl LostRange {
-    #[must_use]
     pub fn everything(hides_newer: bool) -> Self {
         Self { keys: Vec::new()..END_OF_KEYS.to_vec(), hides_newer }
     }

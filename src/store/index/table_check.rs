@@ -39,7 +39,6 @@ impl TableCheck {
         Self { path, listed, _pinned: None, offset: 0, hasher: Box::default() }
     }
 
-    #[must_use]
     pub fn id(&self) -> u64 {
         self.listed.id
     }

@@ -81,7 +81,6 @@ pub fn listen() {
     });
 }
 
-#[must_use]
 pub fn first_error() -> Option<String> {
     VOICE.first_error.lock().clone()
 }

@@ -42,18 +42,15 @@ pub struct GroupHeader {
     pub body_crc: u32,
 }
 
-#[must_use]
 pub fn segment_name(segment: u64) -> String {
     format!("{segment:012}.seg")
 }
 
-#[must_use]
 pub fn parse_segment_name(name: &str) -> Option<u64> {
     let number = name.strip_suffix(".seg")?.parse().ok()?;
     (segment_name(number) == name).then_some(number)
 }
 
-#[must_use]
 pub fn segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
     let mut bytes = SEGMENT_MAGIC.to_vec();
     bytes.extend_from_slice(&tag.to_le_bytes());
@@ -70,20 +67,17 @@ fn finish_header(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Bytes of a group with this body, header and padding included.
-#[must_use]
 pub fn group_bytes(body_len: usize) -> usize {
     GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN)
 }
 
 /// Bytes that one record adds to a group's body.
-#[must_use]
 pub fn record_bytes(len: usize) -> usize {
     RECORD_HEADER_BYTES + len
 }
 
 /// Encodes a group to be written at `at`, and returns the position after it in the same segment. Panics if the records
 /// exceed the size limit of a group.
-#[must_use]
 pub fn encode_group<'a>(
     tag: u64,
     at: Position,
@@ -138,7 +132,6 @@ fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
 }
 
 /// Returns the length of `bytes` without its trailing zeros.
-#[must_use]
 pub fn written_len(mut bytes: &[u8]) -> usize {
     // Most of a new segment is zeros, and `memcmp` skips them far faster than a loop over bytes.
     while let Some(rest) = bytes.strip_suffix(&[0; 512]) {
@@ -149,7 +142,6 @@ pub fn written_len(mut bytes: &[u8]) -> usize {
 }
 
 /// Returns `None` unless the bytes are a valid group header of this journal.
-#[must_use]
 pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let bytes: &[u8; GROUP_HEADER_BYTES] = bytes.first_chunk()?;
     if !bytes.starts_with(GROUP_MAGIC) {
@@ -180,7 +172,6 @@ pub struct Group<'a> {
 
 /// Decodes the group at the start of `bytes`, or returns `None` if it is invalid. The caller checks its number and
 /// chain.
-#[must_use]
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let header = decode_header(tag, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;

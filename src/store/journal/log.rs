@@ -158,38 +158,32 @@ fn zero_in_pieces<F: DiskFile>(file: &F, from: u64, to: u64, piece: usize) -> io
 }
 
 impl<D: Disk> Log<D> {
-    #[must_use]
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
     }
 
     /// Where the next group goes.
-    #[must_use]
     pub fn position(&self) -> Position {
         self.at
     }
 
     /// Whether the last group still needs a mark after it.
-    #[must_use]
     pub fn wants_mark(&self) -> bool {
         !self.marked
     }
 
     /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and size.
-    #[must_use]
     pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let wanted = (Arc::clone(&self.disk), self.superblock.tag, self.current.number + 1, self.sizes.segment);
         self.next.is_none().then_some(wanted)
     }
 
     /// Whether a group with this body fits into the current segment.
-    #[must_use]
     pub fn fits(&self, body_len: usize) -> bool {
         self.at.offset + format::group_bytes(body_len) as u64 <= self.current.size
     }
 
     /// The size of the largest record that fits into an empty segment.
-    #[must_use]
     pub fn record_bytes_max(&self) -> usize {
         let segment = usize::try_from(self.sizes.segment).unwrap_or(usize::MAX);
         segment.saturating_sub(format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)))
@@ -369,7 +363,6 @@ impl<D: Disk> Log<D> {
     }
 
     /// The segments that the next open needs.
-    #[must_use]
     pub fn needed(&self) -> RangeInclusive<u64> {
         self.superblock.proven.segment..=self.current.number
     }

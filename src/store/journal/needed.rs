@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Needed([AtomicU64; 2]);
 
 impl Needed {
-    #[must_use]
     pub fn new(needed: &RangeInclusive<u64>) -> Self {
         Self([AtomicU64::new(*needed.start()), AtomicU64::new(*needed.end())])
     }
@@ -21,7 +20,6 @@ impl Needed {
     }
 
     /// If a segment is missing and a later call still includes it, someone else removed it.
-    #[must_use]
     pub fn segments(&self) -> RangeInclusive<u64> {
         let [first, last] = &self.0;
         first.load(Ordering::Acquire)..=last.load(Ordering::Acquire)

@@ -229,18 +229,15 @@ impl<D: Disk> Journal<D> {
     }
 
     /// The sequence of the last durable record.
-    #[must_use]
     pub fn durable(&self) -> Sequence {
         self.shared.durable.load(Ordering::Acquire)
     }
 
     /// The number of the last durable group. It is updated before that group's acks are sent.
-    #[must_use]
     pub fn durable_group(&self) -> u64 {
         self.shared.durable_group.load(Ordering::Acquire)
     }
 
-    #[must_use]
     pub fn needed(&self) -> &Needed {
         &self.shared.needed
     }
@@ -265,7 +262,6 @@ impl<D: Disk> Journal<D> {
         told
     }
 
-    #[must_use]
     pub fn stats(&self) -> &Stats {
         &self.shared.stats
     }

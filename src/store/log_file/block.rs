@@ -30,12 +30,10 @@ pub struct Block {
 
 impl Block {
     /// An empty block.
-    #[must_use]
     pub fn at(offset: u32) -> Self {
         Self { offset, bytes: 0, lines: 0, levels: 0, stamp_min: u64::MAX, stamp_max: 0, marks: 0 }
     }
 
-    #[must_use]
     pub fn end(&self) -> u32 {
         self.offset.saturating_add(self.bytes)
     }
@@ -52,7 +50,6 @@ impl Block {
         }
     }
 
-    #[must_use]
     pub fn encode(&self) -> [u8; ENTRY_BYTES] {
         let mut bytes = Vec::with_capacity(ENTRY_BYTES);
         bytes.extend_from_slice(&self.offset.to_le_bytes());
@@ -70,7 +67,6 @@ impl Block {
     }
 
     /// Returns `None` for a damaged entry.
-    #[must_use]
     pub fn decode(entry: &[u8]) -> Option<Self> {
         let (body, crc) = entry.split_at_checked(BODY_BYTES)?;
         if checksum::crc32c(&[body]).to_le_bytes() != crc {
@@ -92,7 +88,6 @@ impl Block {
 }
 
 /// Decodes entries for as long as they are contiguous from the start of the segment and lie within it.
-#[must_use]
 pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut end = 0;
@@ -108,7 +103,6 @@ pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
 }
 
 /// The bit of a level; levels past the eighth share its bit.
-#[must_use]
 pub fn level_bit(level: u8) -> u8 {
     1 << level.min(7)
 }

@@ -125,7 +125,6 @@ impl Page {
 
 impl Reader {
     /// A missing directory is an empty log.
-    #[must_use]
     pub fn new(dir: PathBuf, read: ReadMark) -> Self {
         Self { dir, read }
     }
@@ -341,7 +340,6 @@ pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// The blocks that are in the index.
-#[must_use]
 pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
     // Do not load a file that is too large to be this segment's index.
     let path = index_path(dir, base);

@@ -46,7 +46,6 @@ impl DiskStore {
     }
 
     /// The part of [`Self::index_bytes`] that is in files of chunks. Does not block.
-    #[must_use]
     pub fn chunk_bytes(&self) -> u64 {
         self.shared.index.chunk_bytes()
     }

@@ -67,18 +67,15 @@ fn row(id: u64, position: &[u8]) -> Vec<u8> {
 
 impl Fields {
     /// The partitions in which an index is built.
-    #[must_use]
     pub fn built(&self, index: &index::Index) -> Partitions {
         self.built.lock().get(&index.id()).map(|(_, built)| *built).unwrap_or_default()
     }
 
-    #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
     }
 
     /// How often an index was built again because it lacked a row.
-    #[must_use]
     pub fn mismatches(&self) -> u64 {
         self.mismatches.load(Ordering::Relaxed)
     }
@@ -106,7 +103,6 @@ impl Fields {
     }
 
     /// Bytes on disk.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.tree.try_read().and_then(|tree| tree.as_ref().map(Index::bytes)).unwrap_or(0)
     }
@@ -146,7 +142,6 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    #[must_use]
     pub fn fields(&self) -> &Fields {
         &self.shared.fields
     }
@@ -164,7 +159,6 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
-    #[must_use]
     pub fn search(&self, search: &Search) -> IndexResponse {
         let bucket = search.index.bucket;
         let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL, [None, None]);
@@ -173,7 +167,6 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Like [`Self::search`], but the result may lack lost keys, or name them.
-    #[must_use]
     pub fn search_despite_gaps(&self, search: &Search) -> IndexResponse {
         let fields = &self.shared.fields;
         let tree = fields.tree.read();

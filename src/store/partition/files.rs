@@ -22,7 +22,6 @@ pub struct Needed {
 impl<D: Disk, I: Index> Store<D, I> {
     /// The files that the next open needs. If a file is missing and a later call still lists it, someone else removed
     /// it.
-    #[must_use]
     pub fn files(&self, journal: &Path) -> Needed {
         let segments = self.journal().needed().segments().map(format::segment_name);
         let named = [superblock::NAME, marks::NAME].map(str::to_owned);

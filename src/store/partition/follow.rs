@@ -92,18 +92,15 @@ impl Progress {
     }
 
     /// The last record in the index.
-    #[must_use]
     pub fn applied(&self) -> Sequence {
         self.lock().applied
     }
 
     /// How long the current step has taken.
-    #[must_use]
     pub fn busy_for(&self) -> Duration {
         self.lock().busy_since.map_or(Duration::ZERO, |since| time::mono().saturating_duration_since(since))
     }
 
-    #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         self.lock().failed.clone()
     }

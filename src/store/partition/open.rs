@@ -71,7 +71,6 @@ pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Re
 }
 
 /// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which opening it reports.
-#[must_use]
 pub fn checkpoint_of(dir: &Path) -> Option<u64> {
     recovery::read_superblock(&FsDisk::new(dir.to_owned())).ok()?.map(|superblock| superblock.proven.group)
 }

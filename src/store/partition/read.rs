@@ -53,14 +53,12 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Whether all writes of a key so far are durable.
-    #[must_use]
     pub fn is_durable(&self, key: &IndexKey) -> bool {
         let partition = self.shared.lock(key.partition());
         partition.overlay.get(key).and_then(|it| it.last()).is_none_or(|it| it.sequence <= self.journal.durable())
     }
 
     /// Whether the durable version and the newest version of a key both have this fingerprint.
-    #[must_use]
     pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let is = |found: Result<Option<Arc<Object>>, StoreError>| {
             found.ok().flatten().is_some_and(|object| object.fingerprint() == fingerprint)

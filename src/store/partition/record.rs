@@ -29,7 +29,6 @@ pub enum Record<'a> {
 
 impl<'a> Record<'a> {
     /// The key that the record changes and its new object, which is `None` for a removal.
-    #[must_use]
     pub fn change(&self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         match self {
             Self::Object { key, object } => Some((key, Some(object))),
@@ -47,25 +46,21 @@ fn head_of(key: &IndexKey) -> SmallVec<u8, 64> {
     head
 }
 
-#[must_use]
 pub fn encode(key: &IndexKey, object: &Object) -> RecordBytes {
     of_sealed(key, &object.encode(key))
 }
 
 /// The record of an object that is already encoded for this key.
-#[must_use]
 pub fn of_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
     RecordBytes::fused(&head_of(key), sealed)
 }
 
 /// The sealed object in a record, without a copy.
-#[must_use]
 pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
     let Record::Object { object, .. } = decode(record)? else { return None };
     Some(record.slice(record.len() - object.len()..))
 }
 
-#[must_use]
 pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     let mut record = vec![INCARNATION];
     record.extend_from_slice(&incarnation.0.to_le_bytes());
@@ -73,29 +68,24 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
 }
 
 /// The records that begin an incarnation. Releases before 0.5.0, which keep no summaries, write no barrier after it.
-#[must_use]
 pub fn encode_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }
 
 /// Whether a group is the first that a release before 0.5.0 wrote after its start.
-#[must_use]
 pub fn is_start_of_older_release(group: &[Record<'_>]) -> bool {
     matches!(group, [Record::Incarnation(_)])
 }
 
-#[must_use]
 pub fn encode_barrier() -> Vec<u8> {
     vec![BARRIER]
 }
 
-#[must_use]
 pub fn encode_removal(key: &IndexKey) -> Vec<u8> {
     [&[REMOVAL], key.as_bytes()].concat()
 }
 
 /// Returns `None` for a record that this release does not know.
-#[must_use]
 pub fn decode(record: &[u8]) -> Option<Record<'_>> {
     let (kind, rest) = record.split_first()?;
     match *kind {

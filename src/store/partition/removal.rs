@@ -18,7 +18,6 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// The highest number of a bucket that has data here. It reads only memory, and misses a partition without a summary.
-    #[must_use]
     #[expect(clippy::disallowed_methods, reason = "a maximum does not depend on the order")]
     pub fn highest_bucket_number(&self) -> Option<u32> {
         let in_partition = |partition| {

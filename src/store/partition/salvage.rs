@@ -107,20 +107,17 @@ impl<I: Index> Shared<I> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    #[must_use]
     pub fn gaps(&self) -> &Gaps {
         &self.shared.gaps
     }
 
     /// Whether this node can neither read nor change a key. It costs a lookup only after damage was found.
-    #[must_use]
     pub fn is_lost(&self, key: &IndexKey) -> bool {
         let may_be = !self.shared.gaps.is_empty() || self.shared.damage.is_known();
         may_be && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
     }
 
     /// Whether the stored object has this fingerprint, even if it lies in a gap.
-    #[must_use]
     pub fn stores(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let stored = self.stored_in(&self.shared.lock(key.partition()), key);
         matches!(stored, Ok(Some(object)) if object.fingerprint() == fingerprint)
@@ -172,7 +169,6 @@ impl<D: Disk, I: Index> Store<D, I> {
 impl DiskStore {
     /// A check for each table that may hold keys of this partition, for the chunks of each bucket, and for the tables of the
     /// field indexes.
-    #[must_use]
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(self.shared.fields.table_checks().into_iter().map(DiskCheck::FieldTable));
@@ -192,7 +188,6 @@ impl DiskStore {
     }
 
     /// Whether merges wait, because one of them could not read a table.
-    #[must_use]
     pub fn are_merges_suspended(&self) -> bool {
         self.shared.index.are_merges_suspended()
     }

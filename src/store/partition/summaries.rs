@@ -125,7 +125,6 @@ impl Summaries {
         changed_at.is_none_or(|at| at.elapsed() >= SETTLED_AFTER)
     }
 
-    #[must_use]
     pub fn due(&self) -> &DueIndex {
         &self.due
     }

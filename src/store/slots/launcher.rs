@@ -31,7 +31,6 @@ impl Takeover {
     }
 
     /// `None` if the file is missing or unreadable. The launcher writes it again at its next start.
-    #[must_use]
     pub fn read(data: &Path) -> Option<Self> {
         let takeover: Self = serde_json::from_slice(&fs::read(takeover_path(data)).ok()?).ok()?;
         release::is_one(&takeover.release).then_some(takeover)
@@ -49,14 +48,12 @@ impl Takeover {
     }
 
     /// Whether the slot still has the very file that the launcher has executed.
-    #[must_use]
     pub fn is_intact(&self, data: &Path) -> bool {
         Self::new(data, &self.release, self.installed.clone()).is_ok_and(|now| now == *self)
     }
 }
 
 /// The last release from which there is no way back.
-#[must_use]
 pub fn settled(data: &Path) -> Option<String> {
     fs::read_to_string(settled_path(data)).ok().filter(|name| release::is_one(name))
 }

@@ -63,14 +63,12 @@ fn spreadsheet_would_convert(text: &str) -> bool {
 }
 
 /// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
-#[must_use]
 pub fn quote_cell(text: &str) -> String {
     let text = if spreadsheet_would_convert(text) { as_formula(text) } else { text.to_owned() };
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 /// A formula such as `="007"` that shows exactly this text. Spreadsheets save it as the plain text again.
-#[must_use]
 pub fn as_formula(text: &str) -> String {
     let letters: Vec<char> = text.chars().collect();
     let parts = letters.chunks(FORMULA_TEXT_MAX).map(|part| {

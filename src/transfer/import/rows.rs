@@ -39,7 +39,6 @@ pub enum Format {
 
 impl Format {
     /// The format that a file's extension stands for. A workbook is read as CSV.
-    #[must_use]
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),

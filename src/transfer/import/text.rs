@@ -25,7 +25,6 @@ pub enum Encoding {
 
 impl Encoding {
     /// Looks up a name such as `windows-1252`, `latin1` or `cp850`.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         match name.trim().to_ascii_lowercase().as_str() {
             "850" | "cp850" | "ibm850" | "dos" => Some(Self::CodePage850),
@@ -61,7 +60,6 @@ const PAGE_TAGS: [&str; 14] =
     ["html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form", "h1", "p", "error"];
 
 /// Whether the first bytes of an unpacked file are those of an HTML or XML page.
-#[must_use]
 pub fn is_web_page(head: &[u8]) -> bool {
     let bom_len = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
     // Dropping zero bytes turns UTF-16 tags into ASCII.

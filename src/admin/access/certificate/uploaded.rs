@@ -23,7 +23,6 @@ use ringfort_store::data_dir;
 const FILE: &str = "identity/uploaded.pem";
 
 /// The uploaded certificate of a data directory. Blocks.
-#[must_use]
 pub fn files(data: &Path) -> Option<Files> {
     let path = data.join(FILE);
     path.exists().then(|| Files { certificate: path.clone(), key: path })

@@ -36,7 +36,6 @@ pub enum PresentedCredential {
 }
 
 impl PresentedCredential {
-    #[must_use]
     pub fn from_request(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
@@ -84,7 +83,6 @@ pub struct RefusalsView {
 
 impl RefusalView {
     /// The token's name for display, followed by its state in parentheses unless it is valid.
-    #[must_use]
     pub fn token_label(&self) -> String {
         match (&self.token, self.token_state) {
             (Some(name), TokenState::Valid) => name.clone(),
@@ -94,7 +92,6 @@ impl RefusalView {
     }
 
     /// Whether the requests were refused because of their token.
-    #[must_use]
     pub fn is_caused_by_token(&self) -> bool {
         ["unauthorized", "forbidden"].contains(&self.code.as_str())
     }

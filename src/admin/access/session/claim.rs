@@ -43,7 +43,6 @@ fn normal_hash(code: &str) -> [u8; 32] {
 
 impl Access {
     /// Whether no user exists yet.
-    #[must_use]
     pub fn is_unclaimed(&self) -> bool {
         self.control.state().users.is_empty()
     }

@@ -55,7 +55,6 @@ pub struct Guard {
 
 impl Guard {
     /// `secret` keys the hashes, so that an attacker cannot target a record.
-    #[must_use]
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET));
         Self { secret: HmacKey::new(secret), throttle, untold: BTreeMap::new(), others: 0, told_ms: 0 }

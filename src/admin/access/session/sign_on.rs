@@ -60,18 +60,15 @@ impl Flow {
         Ok(Self { secret: random_secret()?, callback: format!("{base}{CALLBACK}"), next: next.to_owned() })
     }
 
-    #[must_use]
     pub fn to_cookie(&self) -> String {
         codec::base64url(&codec::seal(1, CALLBACK.as_bytes(), self))
     }
 
-    #[must_use]
     pub fn of_cookie(text: &str) -> Option<Self> {
         codec::unseal(1, CALLBACK.as_bytes(), &codec::from_base64url(text)?).ok()
     }
 
     /// What the provider sends back with the browser.
-    #[must_use]
     pub fn state(&self) -> String {
         let [state, ..] = self.proofs();
         state

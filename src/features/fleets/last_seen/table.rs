@@ -34,7 +34,6 @@ pub struct Contact {
 
 impl Contact {
     /// The time of the request, or 0 if the device was shut out. Such a device is never active.
-    #[must_use]
     pub fn admitted_at_s(self) -> u32 {
         if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) { 0 } else { self.at_s }
     }
@@ -63,19 +62,16 @@ pub struct Sample {
 }
 
 /// Whether a request at `at_s` is recent.
-#[must_use]
 pub fn is_active(at_s: u32, now_s: u32) -> bool {
     is_within(ACTIVE_S, at_s, now_s)
 }
 
 /// Whether a request at `at_s` is at most `period_s` old. One far in the future was stamped by a wrong clock.
-#[must_use]
 pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
     (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_S)).contains(&at_s)
 }
 
 /// Orders the contacts that several nodes have of one device. The greatest is the last.
-#[must_use]
 pub fn recency(at_s: u32, now_s: u32) -> u32 {
     if at_s > now_s.saturating_add(ACTIVE_S) { 0 } else { at_s }
 }

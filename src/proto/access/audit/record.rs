@@ -105,12 +105,10 @@ pub struct AuditRecord {
 
 impl AuditAction {
     /// A record of this action on one resource.
-    #[must_use]
     pub fn on(self, kind: ResourceKind, name: &str) -> AuditRecord {
         AuditRecord::from(self).with_resources([kind.named(name)])
     }
 
-    #[must_use]
     pub fn on_node(self, node: NodeId) -> AuditRecord {
         AuditRecord { node: Some(node), ..self.into() }
     }

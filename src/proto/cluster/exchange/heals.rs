@@ -30,7 +30,6 @@ pub struct Backlog {
 impl Backlog {
     /// The time until all roots are seen to match, if nothing else fails. `next_round_ms` is the time until roots are
     /// next exchanged.
-    #[must_use]
     pub fn heals_in_ms(&self, now_ms: u64, next_round_ms: u64) -> u64 {
         let takes = self.takes_ms();
         let since = now_ms.saturating_sub(self.since_ms);

@@ -122,7 +122,6 @@ impl Ledger {
     }
 
     /// The pairs that have differed for at least this long while both owners took part in comparisons.
-    #[must_use]
     pub fn differing_for(&self, ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
         let lasting = self.pairs.iter().filter(|(_, copy)| {
             now_ms < copy.roots_ms + UNCOMPARED_AFTER_MS
@@ -132,7 +131,6 @@ impl Ledger {
     }
 
     /// How long the most recently repaired difference lasted.
-    #[must_use]
     pub fn healed_ms(&self) -> Option<u64> {
         self.healed_ms
     }

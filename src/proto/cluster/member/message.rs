@@ -61,7 +61,6 @@ pub struct News {
 
 impl News {
     /// Whether the sender is too old to be a peer. A node's first report names no release.
-    #[must_use]
     pub fn is_unsupported(&self) -> bool {
         release::is_one(&self.release) && !release::is_supported(&self.release)
     }
@@ -153,7 +152,6 @@ pub enum Ignored {
 const STAMPED: u8 = 0xf1;
 
 /// Prefixes a message with the hybrid stamp of its sending.
-#[must_use]
 pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(message.len() + 9);
     bytes.push(STAMPED);
@@ -163,7 +161,6 @@ pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
 }
 
 /// Reverses [`stamp`]. A message from an earlier release has no stamp and gets 0.
-#[must_use]
 pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
     let rest = bytes.strip_prefix(&[STAMPED]).and_then(<[u8]>::split_first_chunk::<8>);
     rest.map_or((0, bytes), |(stamp, message)| (u64::from_le_bytes(*stamp), message))

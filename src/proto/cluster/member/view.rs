@@ -99,7 +99,6 @@ pub(super) struct PeerStatuses<'a> {
 
 impl Reason {
     /// A phrase to follow the node's name.
-    #[must_use]
     pub fn in_words(self) -> &'static str {
         match self {
             Self::Answers => "answers",
@@ -124,13 +123,11 @@ impl PeerState {
     }
 
     /// Whether it has not been heard yet and may still be starting.
-    #[must_use]
     pub fn is_awaited(&self, now_ms: u64) -> bool {
         self.reason == Reason::NeverHeard && now_ms.saturating_sub(self.since_ms) < millis(UNHEARD_DOUBT)
     }
 
     /// Whether its own messages still arrive. A machine that is gone has sent none since it was suspected.
-    #[must_use]
     pub fn is_heard(&self, now_ms: u64) -> bool {
         let Some(said_ms) = self.said_ms else { return false };
         let ago_ms = now_ms.saturating_sub(said_ms);
@@ -138,7 +135,6 @@ impl PeerState {
     }
 
     /// `None` if it has been away long enough to count as gone.
-    #[must_use]
     pub fn may_return(&self, now_ms: u64) -> Option<MayReturn> {
         // Other nodes may have seen it after this node last heard it.
         let last_ms = self.since_ms.max(self.said_ms.unwrap_or(0));
@@ -153,7 +149,6 @@ impl PeerState {
     }
 
     /// Its current wall clock, extrapolated from its last report.
-    #[must_use]
     pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
         let news = self.news.as_ref().filter(|news| news.wall_ms > 0)?;
         Some(news.wall_ms.saturating_add(now_ms.saturating_sub(self.said_ms?)))

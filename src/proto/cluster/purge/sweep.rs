@@ -27,7 +27,6 @@ impl Lane {
     pub const ALL: [Self; 2] = [Self::Deleted, Self::Expiring];
 
     /// The last second whose rows are due at this wall time.
-    #[must_use]
     pub fn due_until(self, wall_ms: u64) -> u64 {
         match self {
             Self::Deleted => u64::MAX,
@@ -46,7 +45,6 @@ pub struct DueRow {
 }
 
 impl DueRow {
-    #[must_use]
     pub fn new(key: &IndexKey, due: Due) -> Self {
         // Each partition's slots end at another time, which spreads the purges.
         let offset = u64::from(key.partition().0) * SLOT_SECONDS / 256;
@@ -60,7 +58,6 @@ impl DueRow {
     }
 
     /// The position before all rows of this second.
-    #[must_use]
     pub fn first(partition: PartitionId, lane: Lane, second: u64) -> Self {
         Self { lane, second, key: IndexKey::in_partition(partition, BucketId(0), &[]) }
     }
@@ -81,7 +78,6 @@ pub struct Sweep {
 }
 
 impl Sweep {
-    #[must_use]
     pub fn new(partition: PartitionId, lane: Lane) -> Self {
         Self {
             partition,
@@ -99,7 +95,6 @@ impl Sweep {
         self.from_second = self.from_second.into_iter().chain(second).min();
     }
 
-    #[must_use]
     pub fn is_due(&self, wall_ms: u64, now_ms: u64) -> bool {
         let has_due_rows = self.from_second.is_some_and(|second| second <= self.lane.due_until(wall_ms));
         now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)

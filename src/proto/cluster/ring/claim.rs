@@ -34,7 +34,6 @@ const UNFAIR: u64 = 1 << 20;
 
 /// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to nine. `before` holds
 /// the previous lists in partition order; missing ones count as empty.
-#[must_use]
 pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<Vec<NodeId>> {
     let nodes: Vec<(NodeId, &Candidate)> = nodes
         .iter()

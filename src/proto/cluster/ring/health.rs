@@ -28,7 +28,6 @@ pub struct PartitionHealth {
     pub weak: Option<Health>,
 }
 
-#[must_use]
 pub fn health_of(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());
     let worst = |assignment: &Assignment, of: &[BucketNumbers]| {

@@ -126,7 +126,6 @@ impl List {
     }
 
     /// Whether this node holds everything acked before the list was introduced.
-    #[must_use]
     pub fn is_synced(&self, node: NodeId) -> bool {
         self.synced.binary_search(&node).is_ok()
     }
@@ -179,7 +178,6 @@ impl Assignment {
     }
 
     /// The quorum of a read. It may have fewer owners than it needs, and the read then fails.
-    #[must_use]
     pub fn reads(&self, numbers: BucketNumbers) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
             && let Some(next) = &self.next
@@ -191,7 +189,6 @@ impl Assignment {
     }
 
     /// How many of the owners that reads ask hold every acked write between them.
-    #[must_use]
     pub fn holders_of_all(&self, numbers: BucketNumbers) -> usize {
         self.read_from().rule(numbers).merge
     }
@@ -205,33 +202,28 @@ impl Assignment {
 
     /// Whether the node stores the bucket's part of the partition, in either list. Only such a node mints, and only in
     /// the current epoch.
-    #[must_use]
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         self.lists().any(|list| list.rule(numbers).owners.contains(&node))
     }
 
     /// Whether a request with this epoch is stale and must be refused.
-    #[must_use]
     pub fn is_over(&self, epoch: u64) -> bool {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
     /// Whether a write from this epoch that has only just become durable must not be acked. Meanwhile this node may
     /// have handed the partition to its new owners, without that write.
-    #[must_use]
     pub fn is_too_late(&self, epoch: u64) -> bool {
         self.is_over(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
     /// Whether a node that has durably adopted this version may be a handoff source: it is synced, and refuses all
     /// earlier epochs.
-    #[must_use]
     pub fn may_give(&self, node: NodeId, adopted: u64) -> bool {
         adopted >= self.epoch && self.now.is_synced(node)
     }
 
     /// The list that reads ask.
-    #[must_use]
     pub fn read_from(&self) -> &List {
         match &self.next {
             Some(next) if next.reads.is_some() => &next.list,
@@ -240,7 +232,6 @@ impl Assignment {
     }
 
     /// The list that applies once any transition has ended.
-    #[must_use]
     pub fn target(&self) -> &List {
         self.next.as_ref().map_or(&self.now, |next| &next.list)
     }
@@ -267,7 +258,6 @@ impl Default for Layout {
 
 impl Layout {
     /// The layout of a cluster of one.
-    #[must_use]
     pub fn first(node: NodeId, candidate: Candidate) -> Self {
         let version = 1;
         let now = List { synced: vec![node], ..List::new(version, vec![node]) };
@@ -282,13 +272,11 @@ impl Layout {
     }
 
     /// Whether a node is a candidate or still in some list.
-    #[must_use]
     pub fn lists(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
     /// All other nodes that share a partition with this one, and so rely on its acks.
-    #[must_use]
     pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
         let its =
             self.assignments().filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
@@ -297,20 +285,17 @@ impl Layout {
     }
 
     /// Whether every partition of this node has another owner, which may have what this one lost.
-    #[must_use]
     pub fn has_others(&self, node: NodeId) -> bool {
         let alone = |assignment: &Assignment| assignment.now.owners == [node];
         !self.assignments().any(|(_, assignment)| alone(assignment))
     }
 
     /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned anything.
-    #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
             && !self.assignments().flat_map(|(_, assignment)| assignment.lists()).any(|list| list.is_synced(node))
     }
 
-    #[must_use]
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
         self.assignments.at(partition)
     }
@@ -320,7 +305,6 @@ impl Layout {
     }
 
     /// Whether no partition is in a transition.
-    #[must_use]
     pub fn is_at_rest(&self) -> bool {
         self.assignments().all(|(_, assignment)| assignment.next.is_none())
     }
@@ -330,7 +314,6 @@ impl Layout {
     ///
     /// This is per bucket, because a list is longer than most buckets' `n`. In a small cluster every node is in every
     /// list.
-    #[must_use]
     pub fn may_forget(&self, node: NodeId, partition: PartitionId, numbers: BucketNumbers) -> bool {
         let assignment = self.assignment(partition);
         let owners = assignment.now.rule(numbers).owners;
@@ -346,7 +329,6 @@ impl Layout {
     }
 
     /// Whether only a bucket's present numbers are in force, so that the old ones can be dropped.
-    #[must_use]
     pub fn is_settled(&self, numbers: BucketNumbers) -> bool {
         let present = BucketNumbers::from(numbers.now);
         self.assignments()

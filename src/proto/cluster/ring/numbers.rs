@@ -42,7 +42,6 @@ impl Numbers {
     }
 
     /// Whether a read may miss an acked write.
-    #[must_use]
     pub fn is_weak(self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }
@@ -72,7 +71,6 @@ impl From<Numbers> for BucketNumbers {
 
 impl BucketNumbers {
     /// The numbers for a list that was introduced in version `since`.
-    #[must_use]
     pub fn on(self, since: u64) -> Numbers {
         match self.old {
             Some(old) if since < old.before => old.numbers,

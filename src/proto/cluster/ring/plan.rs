@@ -51,7 +51,6 @@ pub struct Held {
 impl Plan {
     /// Transitions in progress count as done, so that they are not restarted. If no candidate has a weight, the lists
     /// are empty and every layout rejects the plan.
-    #[must_use]
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
         let before: Vec<_> =
             layout.assignments().map(|(_, assignment)| assignment.target().owners.as_slice()).collect();
@@ -60,7 +59,6 @@ impl Plan {
     }
 
     /// Compares the plan with the owners that reads currently ask.
-    #[must_use]
     pub fn preview(&self, layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Preview {
         let done = self.done(layout);
         Preview {
@@ -100,7 +98,6 @@ impl Plan {
 
 impl Layout {
     /// The layout once all transitions have ended.
-    #[must_use]
     pub fn when_done(&self) -> Self {
         let lists = self.assignments().map(|(_, assignment)| assignment.target().owners.clone()).collect();
         Plan { base: self.planned, nodes: self.nodes.clone(), lists }.done(self)

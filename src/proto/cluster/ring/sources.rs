@@ -33,13 +33,11 @@ pub struct Need {
 
 impl Sources {
     /// Whether having merged from these makes the node synced.
-    #[must_use]
     pub fn enough(&self, merged: &BTreeSet<NodeId>) -> bool {
         self.needs.iter().all(|need| need.of.iter().filter(|node| merged.contains(node)).count() >= need.count)
     }
 
     /// The distinct sources, in order of preference.
-    #[must_use]
     pub fn from(&self) -> Vec<NodeId> {
         let mut from = Vec::new();
         for node in self.needs.iter().flat_map(|need| &need.of) {
@@ -58,7 +56,6 @@ impl Assignment {
     /// For the current list one synced owner is enough: it has everything acked before the list, and later acked writes
     /// are on W of its owners. The next list needs N-W+1 owners of the current one: each acked write is on W of them,
     /// and each of those took it before it adopted the transition.
-    #[must_use]
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
         let missing = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
         self.lists().filter(missing).map(|list| self.sources_for(list, node, &distinct(numbers))).collect()
@@ -68,7 +65,6 @@ impl Assignment {
     /// marked it [`lost`](crate::cluster::ring::layout::Layout::lost). Unlike for a new owner, one is not enough,
     /// because a write may have been only on this node and W-1 others. With fewer others it merges all of them: a write
     /// that one owner acked alone can be lost with that owner.
-    #[must_use]
     pub fn refill(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let numbers = distinct(numbers);
         let concerned = numbers.into_iter().filter(|&numbers| self.is_owner(node, numbers));
@@ -86,7 +82,6 @@ impl Assignment {
 
     /// What is left to merge if [`refill`](Self::refill) can never end, because its sources are removed or need a refill
     /// themselves. `None` if it can end. These copies may lack acked writes, so an operator must accept that loss.
-    #[must_use]
     pub fn partial_refill(
         &self,
         node: NodeId,
@@ -115,7 +110,6 @@ impl Assignment {
 
     /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that the node can drop
     /// its own copy first without loss.
-    #[must_use]
     pub fn is_elsewhere(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         let rule = self.now.rule(numbers);
         rule.owners.iter().filter(|&&owner| owner != node && self.now.is_synced(owner)).count() >= rule.merge
@@ -123,13 +117,11 @@ impl Assignment {
 
     /// Whether a source sends a bucket's data to a node: the node owns the bucket in either list, and the source owns
     /// it in the current one. To own any other bucket the node needs another transition, and merges again then.
-    #[must_use]
     pub fn gives(&self, source: NodeId, to: NodeId, numbers: BucketNumbers) -> bool {
         self.now.rule(numbers).owners.contains(&source) && self.is_owner(to, numbers)
     }
 
     /// Whether both nodes own a bucket in the current list, and so should hold the same data.
-    #[must_use]
     pub fn shares(&self, one: NodeId, other: NodeId, numbers: BucketNumbers) -> bool {
         let owners = self.now.rule(numbers).owners;
         one != other && owners.contains(&one) && owners.contains(&other)

@@ -62,7 +62,6 @@ impl Part {
     }
 }
 
-#[must_use]
 pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Survives {
     let mut buckets = BTreeMap::new();
     for (bucket, numbers) in numbers.iter().enumerate() {

@@ -29,7 +29,6 @@ pub struct Outcome {
 
 /// Applies the change to the layout as it will be after all transitions. `None` if no owner would remain, or the node
 /// is not in the layout.
-#[must_use]
 pub fn attempt(
     layout: &Layout,
     live: &BTreeSet<NodeId>,

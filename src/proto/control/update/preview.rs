@@ -31,23 +31,19 @@ const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl Preview {
     /// The audit text that records the preview.
-    #[must_use]
     pub fn in_words(&self) -> String {
         format!("checks release {}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
     }
 
     /// The audit text that cancels the preview.
-    #[must_use]
     pub fn cancellation_text(&self) -> String {
         format!("cancels the update to release {}", self.release)
     }
 
-    #[must_use]
     pub fn audit_record(&self, action: AuditAction) -> AuditRecord {
         AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
 
-    #[must_use]
     pub fn audit_record_of_check(&self, origin: Origin) -> AuditRecord {
         let sha256 = match origin {
             Origin::Upload => return self.audit_record(AuditAction::CheckRelease),
@@ -61,7 +57,6 @@ impl Preview {
 
 impl State {
     /// The verified release that awaits its rollout, the release that it would replace, and when it was verified.
-    #[must_use]
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
         let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) = self.open_check()? else {
             return None;
@@ -72,7 +67,6 @@ impl State {
     }
 
     /// The version of the waiting release, and where it came from.
-    #[must_use]
     pub fn waiting_origin(&self) -> Option<(String, Origin)> {
         let (preview, ..) = self.waiting_release()?;
         let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else {

@@ -24,7 +24,6 @@ pub struct BadContext;
 /// The token of a client that has read nothing. Its value becomes a sibling of the existing ones.
 const NOTHING_READ: &str = "none";
 
-#[must_use]
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
     bytes.push(VERSION);

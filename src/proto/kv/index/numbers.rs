@@ -7,7 +7,6 @@ const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
 /// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that is not a number or
 /// is ambiguous, such as `1,234`.
-#[must_use]
 pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
     let text = text.trim();
     if !text.contains(',') {
@@ -20,13 +19,11 @@ pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
 }
 
 /// The same for a text whose comma is known to be the decimal mark.
-#[must_use]
 pub fn from_decimal_comma(text: &str) -> Option<String> {
     ungrouped(text.trim(), ',', '.')
 }
 
 /// Parses a text that is unambiguously a number.
-#[must_use]
 pub fn amount(text: &str) -> Option<f64> {
     // Most texts fail here, without an allocation.
     if !text.trim_start().starts_with(|first: char| first.is_ascii_digit() || first == '-') {

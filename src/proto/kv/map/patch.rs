@@ -64,14 +64,12 @@ pub enum Fault {
 }
 
 /// A field's name in a message.
-#[must_use]
 pub fn named(path: &[String]) -> String {
     let name = if let [only] = path { only.clone() } else { pointer::join(path) };
     format!("field `{}`", name.chars().take(NAME_BYTES_MAX).collect::<String>().escape_debug())
 }
 
 /// Valid JSON without the spaces between its tokens. Numbers keep their digits.
-#[must_use]
 pub fn compact(json: &str) -> String {
     let mut in_text = false;
     let mut is_escaped = false;
@@ -172,7 +170,6 @@ impl Patch {
     }
 
     /// Whether it has `least` or `most`. The response then reveals something about the stored number.
-    #[must_use]
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()

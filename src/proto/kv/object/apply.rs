@@ -63,7 +63,6 @@ pub enum Refusal {
     Field { edit: Option<u16>, fault: Fault },
 }
 
-#[must_use]
 pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome {
     let empty = Object::default();
     let old = old.unwrap_or(&empty);
@@ -115,7 +114,6 @@ fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
 
 /// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local winner may have
 /// replaced the write already, but the write is still in flight, so it may be ordered later.
-#[must_use]
 pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> (Object, Context, Stamp) {
     let dot = Dot { actor: mint.actor, counter: mint.counter };
     let highest = old.top().map_or(above, |(stamp, _)| stamp.max(above));
@@ -131,7 +129,6 @@ pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> 
 /// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been acked long ago, so
 /// the higher stamp may be a later write. A repeated forward is seconds old, and counts as unanswered while its value
 /// is still stored here.
-#[must_use]
 pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
     !update.keyed && old.has(minted)
 }
@@ -187,7 +184,6 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     }
 }
 
-#[must_use]
 pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
         Action::Put { content_type, body, ttl_ms } => {

@@ -22,7 +22,6 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
 }
 
 /// Returns the content type and the coding, which may be empty.
-#[must_use]
 pub fn split(stored: &str) -> (&str, &str) {
     // Each read calls this several times, and `split_once` takes longer to set up than this search takes.
     let end = stored.bytes().position(|byte| byte == b'\n').unwrap_or(stored.len());
@@ -30,7 +29,6 @@ pub fn split(stored: &str) -> (&str, &str) {
 }
 
 /// Whether a value of this type is shown as JSON if it parses. `curl -d` labels JSON as a form.
-#[must_use]
 pub fn may_be_json(content_type: &str) -> bool {
     matches!(content_type, "" | "application/json")
         || content_type.to_ascii_lowercase().contains("json")

@@ -21,7 +21,6 @@ pub(super) const KEYED_OPS_MAX: usize = 64;
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
 /// The result may exceed the limit on siblings of a write, because a merge never drops a concurrent value.
-#[must_use]
 pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();

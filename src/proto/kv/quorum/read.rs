@@ -134,7 +134,6 @@ pub struct Read {
 impl Read {
     /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the number of owners
     /// that settles a value: the smaller of R and W.
-    #[must_use]
     pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, fanout: Fanout, now_ms: u64, deadline_ms: u64) -> Self {
         let mut all = Owners::from(read.owners.as_slice());
         for owner in owners_of(&settle) {
@@ -336,7 +335,6 @@ impl Read {
         self.todo.pop_front()
     }
 
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         if self.is_done() {
             return None;
@@ -364,7 +362,6 @@ impl Read {
         }
     }
 
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.answered
             && self.todo.is_empty()

@@ -46,7 +46,6 @@ pub struct ReadFirst {
 
 impl ReadFirst {
     /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no `lww` bucket.
-    #[must_use]
     pub fn stamp(self, kind: Kind, is_weak: bool, found: Option<&Object>) -> Option<Stamp> {
         let highest = found.and_then(Object::top).map(|(stamp, _)| stamp);
         (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on()).then(|| Stamp::after(self.began_ms, highest))
@@ -135,7 +134,6 @@ pub struct Write {
 impl Write {
     /// Starts a write that this owner has just minted and passed to its journal. In an `lww` bucket, `wins` is the
     /// write's stamp and dot.
-    #[must_use]
     pub fn new(
         me: NodeId,
         rules: Vec<Quorum>,
@@ -306,12 +304,10 @@ impl Write {
     }
 
     /// The current round, for the response of the local journal.
-    #[must_use]
     pub fn round(&self) -> u32 {
         self.round
     }
 
-    #[must_use]
     pub fn object(&self) -> &Object {
         &self.object
     }
@@ -321,7 +317,6 @@ impl Write {
     }
 
     /// `None` once the write is done.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         (!self.is_done())
             .then(|| if self.answered { self.silent_at_ms() } else { self.silent_at_ms().min(self.deadline_ms) })
@@ -352,7 +347,6 @@ impl Write {
     }
 
     /// Whether the write is answered and every owner holds it or has a hint.
-    #[must_use]
     pub fn is_done(&self) -> bool {
         self.answered && self.asked.is_empty() && self.todo.is_empty()
     }

@@ -56,26 +56,22 @@ pub struct Cell {
 }
 
 /// The ballot that an object has promised, and the one that it has accepted.
-#[must_use]
 pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     let siblings = object.map_or(&[][..], |object| &object.siblings);
     (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
 }
 
 /// Whether an object is a cell. The context of any other object covers its versions.
-#[must_use]
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
     object.context == Context::new() && object.siblings.get(..2).is_some_and(|ballots| ballots.iter().all(is_ballot))
 }
 
-#[must_use]
 pub fn value(object: &Object) -> Option<&Sibling> {
     object.siblings.get(2).filter(|third| !outbox::is_stored(third))
 }
 
 impl Cell {
-    #[must_use]
     pub fn of(object: Option<&Object>) -> Self {
         let (promised, accepted) = ballots(object);
         let siblings = object.map_or(&[][..], |object| &object.siblings);
@@ -86,7 +82,6 @@ impl Cell {
         Self { promised, accepted, state: State { value: value.cloned(), ops, forgotten, outbox } }
     }
 
-    #[must_use]
     pub fn into_object(self) -> Object {
         let State { value, ops, forgotten, outbox } = self.state;
         let outbox = outbox.into_stored(value.as_ref().map(|value| value.dot));
@@ -96,14 +91,12 @@ impl Cell {
 }
 
 /// The ballot that an object has accepted, unless it has promised a higher one since.
-#[must_use]
 pub fn settled(object: Option<&Object>) -> Option<Ballot> {
     let (promised, accepted) = ballots(object);
     (promised == accepted).then_some(accepted)
 }
 
 /// A value as other kinds of buckets hold it. Its context is its dot.
-#[must_use]
 pub fn plain(value: Sibling) -> Object {
     Object { context: context_of(value.dot), siblings: vec![value], ops: Vec::new() }
 }
@@ -111,7 +104,6 @@ pub fn plain(value: Sibling) -> Object {
 /// The context that an owner reports to a watch; `None` for a key that was never written. A value has the context that
 /// [`plain`] gives it, so a watch that knows the value ignores a promise or a failed condition. Each deletion has its
 /// own context, or the watch would mistake it for the previous one.
-#[must_use]
 pub fn report(object: &Object) -> Option<Context> {
     // The last operation is the last proposal that changed the value, so a trim repeats no deletion.
     value(object).map(|value| value.dot).or(object.ops.last().map(|seen| seen.dot)).map(context_of)
@@ -125,7 +117,6 @@ fn context_of(dot: Dot) -> Context {
 
 /// Merges two owners' cells. A state that arrives this way under a higher promise is still one that its ballot
 /// proposed, and Paxos allows every later proposer to take it.
-#[must_use]
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));

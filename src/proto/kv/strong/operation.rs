@@ -100,7 +100,6 @@ impl From<Operation> for Request {
 
 impl Request {
     /// Whether it is certain to have had no effect so far.
-    #[must_use]
     pub fn is_untried(&self) -> bool {
         self.tried.is_empty()
     }
@@ -121,7 +120,6 @@ impl Operation {
 }
 
 /// The ETag of a value, as every other kind of bucket makes it.
-#[must_use]
 pub fn etag(dot: Dot) -> String {
     let content = Content::Value { content_type: String::new(), body: Default::default() };
     Object { siblings: vec![Sibling { dot, stamp: Stamp(0), expires_ms: None, content }], ..Object::default() }.etag(0)

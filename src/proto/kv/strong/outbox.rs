@@ -34,7 +34,6 @@ pub(super) fn is_stored(sibling: &Sibling) -> bool {
 }
 
 /// Whether an object of any kind is a cell that must stay for its outbox.
-#[must_use]
 pub fn keeps(object: &Object) -> bool {
     object.siblings.iter().skip(2).any(is_stored) && !Mutant::PurgeWithAnOutbox.is_on()
 }

@@ -142,7 +142,6 @@ impl<T> Proposer<T> {
         self.go_on();
     }
 
-    #[must_use]
     pub fn waiting(&self) -> usize {
         self.queue.len()
     }
@@ -342,7 +341,6 @@ impl<T> Proposer<T> {
     }
 
     /// None while it has nothing to wait for. With no effect left, the driver may then drop it.
-    #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
         Some(self.until_ms.map_or(first_deadline, |until| until.min(first_deadline)))

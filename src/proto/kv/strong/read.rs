@@ -36,7 +36,6 @@ pub struct FastRead {
 
 impl FastRead {
     /// The driver asks all of [`Rules::owners`].
-    #[must_use]
     pub fn new(rules: Rules, now_ms: u64) -> Self {
         Self {
             rules,
@@ -92,7 +91,6 @@ impl FastRead {
     }
 
     /// The deadline, after which the verdict is [`Verdict::Doubt`].
-    #[must_use]
     pub fn until_ms(&self) -> u64 {
         self.until_ms
     }

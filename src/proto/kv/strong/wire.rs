@@ -49,7 +49,6 @@ pub struct Decided {
 }
 
 impl Question {
-    #[must_use]
     pub fn approx_size(&self) -> usize {
         let proposal = if let Step::Accept(proposal) = &self.step { proposal.approx_size() } else { 0 };
         self.key.len() + 96 + proposal

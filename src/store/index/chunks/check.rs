@@ -55,7 +55,6 @@ impl ChunkedIndex {
 }
 
 impl DiskCheck {
-    #[must_use]
     pub fn id(&self) -> CheckId {
         match self {
             Self::Table(check) => CheckId::Table(check.id()),

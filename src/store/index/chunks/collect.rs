@@ -79,7 +79,6 @@ pub(crate) enum Step {
 }
 
 impl Collection {
-    #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.is_incomplete
     }
